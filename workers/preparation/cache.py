@@ -23,7 +23,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from workers.system.background import start_thread
-from workers.system.private_files import make_private
+from workers.system.private_files import is_own_folder, make_private
 
 ROOT, LIMIT = "KEEPSTEP_NODE_CACHE", "KEEPSTEP_NODE_CACHE_GB"  # variables of the node
 DEFAULT_GB = 100.0
@@ -124,6 +124,8 @@ class NodeCache:
 
     def evict(self, needed_bytes: float = 0.0) -> None:
         """Delete incomplete folders, then the least recently used, until ``needed_bytes`` more would fit. Those in use stay."""
+        if not is_own_folder(self.root):  # another user's names and links would choose what we delete
+            return
         names = [file.stem for file in self.root.glob("*.use")]
         marks = {name: mark for name in names if (mark := self._mark(name)) is not None}
         sizes = {name: size if isinstance(size := mark["bytes"], int) else _size(self.root / name) for name, mark in marks.items()}

@@ -114,7 +114,9 @@ def _mounts(preparation: Preparation) -> dict[str, bool]:
     read_only = [Path(keepstep.__file__).parent, find_uv_bin(), "/etc/uv", *of_indexes]
     if spec.inputs:  # they are prepared later, but only a path that exists can be mounted
         make_private(own(LINKS))
-        read_only += [own(LINKS), *filter(None, (local_path(given.url) for given in spec.inputs))]
+        # Uploads are copied. Their paths permit reading them, and all users see the engine's command line.
+        in_place = [local_path(given.url) for given in spec.inputs if given.kind != "upload"]
+        read_only += [own(LINKS), *filter(None, in_place)]
     found = dict.fromkeys(map(str, read_only), False) | dict.fromkeys(map(str, writable), True)
     mounts = {form: mode for path, mode in found.items() if os.path.isabs(path) and os.path.exists(path) for form in _forms(path)}
     if odd := [path for path in mounts if set(path) & set(":,")]:

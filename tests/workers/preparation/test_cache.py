@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.users import NOBODY, needs_root
 from workers.preparation import cache as module
 from workers.preparation.cache import Entry, NodeCache, set_writable
 
@@ -100,3 +101,15 @@ def test_a_wrong_limit_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEEPSTEP_NODE_CACHE_GB", "lots")
     with pytest.raises(ValueError, match="KEEPSTEP_NODE_CACHE_GB on the node must be a number of GiB, not 'lots'"):
         NodeCache.of_this_node()
+
+
+@needs_root
+def test_a_cache_that_another_user_has_planted_is_neither_used_nor_cleaned(cache: NodeCache, tmp_path: Path) -> None:
+    (tmp_path / "beside").touch()
+    cache.root.mkdir()
+    (cache.root / "...use").touch()  # names the entry ".."
+    os.chown(cache.root, NOBODY, NOBODY)
+    with pytest.raises(PermissionError, match="belongs to user nobody"):
+        use(cache, "a")
+    cache.evict()
+    assert (tmp_path / "beside").exists()

@@ -33,6 +33,7 @@ from workers.evidence.stacks import take_stacks
 from workers.preparation import cache
 from workers.preparation.context import CannotPrepare, UnusableJob
 from workers.preparation.engines import ENGINE, PODMAN, Engine
+from workers.preparation.image import open_image
 from workers.preparation.pulling import Images
 from workers.system.processes import sweep
 
@@ -176,6 +177,20 @@ def test_a_container_reads_its_inputs_and_cannot_change_a_shared_one(node: Node,
         f"import os; os.chdir({str(node.work / 'inputs')!r}); print(*open('shared/a'), *open('bucket/b'), os.access('shared/a', os.W_OK))"
     )
     assert output(runtime, *runtime.command("-c", read)) == "in place copied False"
+
+
+def test_no_command_line_reveals_the_path_of_an_upload(node: Node, tmp_path: Path) -> None:
+    (upload := tmp_path / "data-0123456789abcdef").mkdir()
+    given = job(tmp_path, changes={"inputs": (InputSpec("data", str(upload), "upload"),)}, image=IMAGE)
+    python = open_image(node.preparation(given), RuntimeSpec(image=IMAGE))
+    with subprocess.Popen(
+        [*python.prefix, "/bin/sh", "-c", "echo; read _"], cwd="/", stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as shell:
+        assert shell.stdout is not None
+        shell.stdout.readline()
+        shown = " ".join(word for engine in psutil.Process(shell.pid).children() for word in engine.cmdline())
+    assert "--volume" in shown
+    assert upload.name not in shown
 
 
 @pytest.mark.parametrize("engine", ["podman", "apptainer"])
