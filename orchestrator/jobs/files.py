@@ -24,6 +24,7 @@ from workers.files.tree import is_below, locate, walk
 
 CHUNK = 1 << 20
 MAX_LISTED = 200_000
+INDEXES_BYTES = 64 << 20  # enough for MAX_LISTED files
 END_OF_TAR = bytes(2 * tarfile.BLOCKSIZE)
 
 
@@ -68,7 +69,7 @@ class JobFiles:
                 if stat.S_ISREG(info.st_mode) and is_plain_path(path):
                     yield JobFile(path, info.st_size, None, path)
         elif tops:
-            for path, version in index.newest(index.read_indexes(index.files_folder(self._url))).items():
+            for path, version in index.newest(index.read_indexes(index.files_folder(self._url), INDEXES_BYTES)).items():
                 if version.data is not None:
                     yield JobFile(path, version.bytes, version.xxh3, f"{index.FOLDER}/{index.DATA}/{version.data}")
 

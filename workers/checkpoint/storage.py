@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import glob
 import os
 import re
 import shutil
@@ -242,7 +243,13 @@ class RemoteFolder:
         self.url = url
 
     def child(self, name: str) -> RemoteFolder:
-        return RemoteFolder(self._fs, f"{self._path}/{name}", f"{self.url}/{name}")
+        return RemoteFolder(self._fs, self._key(name), f"{self.url}/{name}")
+
+    def _key(self, name: str) -> str:
+        """Return the path of ``name``. Raises Untrusted if it has "..", which some stores resolve."""
+        if ".." in re.split(r"[/\\]", name):
+            raise Untrusted(f"{name!r} is not a name inside {self.url}")
+        return f"{self._path}/{name}"
 
     def make(self) -> None:
         self._fs.makedirs(self._path, exist_ok=True)
@@ -263,7 +270,7 @@ class RemoteFolder:
     def size(self, name: str) -> int | None:
         self._fs.invalidate_cache()
         try:
-            return int(self._fs.info(f"{self._path}/{name}")["size"])
+            return int(self._fs.info(self._key(name))["size"])
         except FileNotFoundError:
             return None
 
@@ -271,13 +278,13 @@ class RemoteFolder:
         """Write a file unless it exists. In S3 and GCS, the first of several writers wins. Raises the file system's errors."""
         self.make()
         with contextlib.suppress(FileExistsError):
-            self._fs.pipe_file(f"{self._path}/{name}", data, mode="create")
+            self._fs.pipe_file(self._key(name), data, mode="create")
 
     def write(self, name: str, chunks: Iterable[bytes | memoryview]) -> tuple[int, str]:
         """Write a file. Returns its size in bytes and its xxh3 in hex. Raises the file system's errors."""
         digest, size = xxhash.xxh3_64(), 0
         self.make()
-        with self._fs.open(f"{self._path}/{name}", "wb", block_size=CHUNK) as file:
+        with self._fs.open(self._key(name), "wb", block_size=CHUNK) as file:
             try:
                 for chunk in chunks:
                     file.write(chunk)
@@ -292,12 +299,14 @@ class RemoteFolder:
 
     def open(self, name: str) -> BinaryIO:
         self._fs.invalidate_cache()
-        file: BinaryIO = self._fs.open(f"{self._path}/{name}", "rb", block_size=CHUNK)
+        file: BinaryIO = self._fs.open(self._key(name), "rb", block_size=CHUNK)
         return file
 
-    def read_at_once(self, name: str) -> bytes:
-        """Return a small file with one request, so that it may be replaced meanwhile."""
-        return bytes(self._fs.cat_file(f"{self._path}/{name}"))
+    def read_at_once(self, listed: File, limit: int) -> bytes:
+        """Return at most ``limit`` bytes of a file with one request, so that it may be replaced meanwhile."""
+        if listed.size == 0:  # S3 refuses a range of an empty object
+            return b""
+        return bytes(self._fs.cat_file(self._key(listed.name), start=0, end=limit))
 
     def read(self, name: str) -> Iterator[bytes]:
         with self.open(name) as file:
@@ -306,12 +315,12 @@ class RemoteFolder:
 
     def remove(self, name: str) -> None:
         if self.size(name) is not None:
-            self._fs.rm_file(f"{self._path}/{name}")
+            self._fs.rm_file(self._key(name))
 
     def remove_all(self) -> None:
         self._fs.invalidate_cache()
         if self._fs.exists(self._path):
-            self._fs.rm(self._path, recursive=True)
+            self._fs.rm(glob.escape(self._path), recursive=True)  # it takes a pattern
 
     def exists(self) -> bool:
         self._fs.invalidate_cache()

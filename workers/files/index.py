@@ -7,6 +7,7 @@ it names. So nodes never overwrite each other, and an interrupted upload is neve
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from typing import Annotated
@@ -63,12 +64,16 @@ def files_folder(storage_url: str) -> RemoteFolder:
     return folder
 
 
-def read_indexes(files: RemoteFolder) -> list[Index]:
-    """Raises StateError if an index is damaged, and the errors of storage."""
-    indexes = []
+def read_indexes(files: RemoteFolder, limit: int = sys.maxsize) -> list[Index]:
+    """``limit``: bytes of all indexes together. Raises StateError beyond it or if one is damaged, and the errors of storage."""
+    indexes, left = [], limit
     for file in (file for file in files.files() if file.name.endswith(".json")):
+        if file.size > left:
+            raise StateError(f"the lists in {files.url} exceed {limit >> 20} MiB; let the job write fewer files, or use `outputs`")
+        data = files.read_at_once(file, min(left, INDEX_BYTES))
+        left -= len(data)
         try:
-            indexes.append(_INDEX.validate_json(files.read_at_once(file.name) if file.size <= INDEX_BYTES else b""))
+            indexes.append(_INDEX.validate_json(data))
         except ValueError:
             raise StateError(f"{files.url}/{file.name} is damaged") from None
     return indexes

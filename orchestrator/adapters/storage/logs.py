@@ -75,7 +75,7 @@ class Part:
 @lru_cache(maxsize=16)
 def _fetched(folder: RemoteFolder, listed: File) -> bytes:
     """Each listing has its own ``folder``, so a later one never gets old bytes."""
-    return folder.read_at_once(listed.name)
+    return folder.read_at_once(listed, 2 * SMALL_PART_BYTES)
 
 
 @dataclass(frozen=True)

@@ -12,10 +12,12 @@ import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import fsspec
 import pytest
 
 from keepstep.snapshot.tree import StateError
 from orchestrator.adapters.storage import logs
+from orchestrator.errors import Refused
 from orchestrator.jobs.files import JobFiles
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers import make
@@ -23,8 +25,9 @@ from tests.workers.local_agents import NO_SECRETS, led_spec
 from tests.workers.local_group import Actor, Group
 from workers.agent import job_files, working_dir
 from workers.agent.actor import Agent
-from workers.checkpoint.storage import open_folder
+from workers.checkpoint.storage import RemoteFolder, Untrusted, open_folder
 from workers.contract.messages import Outcome
+from workers.files.index import files_folder
 from workers.files.mirror import Mirror
 from workers.logs import remote
 from workers.policy.group import Stage
@@ -206,3 +209,38 @@ def test_a_group_waits_for_a_long_copy(stage: Stage, reason: str) -> None:
     for copying in (True, False):
         seen = make.look(*(make.status(n, stopped=True, generation=2, copying=copying and n == 1) for n in (0, 1)))
         assert (decide_group(before, seen, make.NOW).reason == reason) is copying
+
+
+@pytest.mark.parametrize("name", ["*", "[ab]"])
+def test_the_name_of_a_folder_is_no_pattern(s3_url: str, name: str) -> None:
+    root = open_folder(s3_url)
+    for folder in ("a", name):
+        root.child(f"{folder}/job/work").write("model", [b"weights"])
+    root.child(f"{name}/job").remove_all()
+    assert root.folders() == ["a"]
+
+
+def test_a_name_cannot_leave_its_folder_in_a_store_that_resolves_dots(tmp_path: Path) -> None:
+    (tmp_path / "job").mkdir()
+    (tmp_path / "token").touch()
+    folder = RemoteFolder(fsspec.filesystem("file"), f"{tmp_path}/job", "sftp://host/job")
+    for use in (folder.open, folder.size, folder.remove, folder.child):
+        with pytest.raises(Untrusted):
+            use("../token")
+
+
+def test_the_server_reads_a_limited_amount_of_indexes(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("orchestrator.jobs.files.INDEXES_BYTES", 1 << 20, raising=False)
+    for name in ("a.json", "b.json"):
+        assert JobFiles("job-x", s3_url, ()).below() == []
+        files_folder(s3_url).write(name, [b"{}".ljust(600_000)])
+    with pytest.raises(Refused, match="exceed 1 MiB"):
+        JobFiles("job-x", s3_url, ()).below()
+
+
+def test_a_file_that_grows_after_it_was_listed_is_read_only_up_to_the_limit(s3_url: str) -> None:
+    folder = files_folder(s3_url)
+    folder.write("log", [b"a"])
+    (listed,) = folder.files()
+    folder.write("log", [b"abcdef"])
+    assert folder.read_at_once(listed, 3) == b"abc"
