@@ -39,8 +39,9 @@ def config(app: ASGIApp, **options: Any) -> uvicorn.Config:
     """Return the uvicorn settings for ``app``. Warnings are off, because any client could flood the log with them.
 
     WebSockets are off, because they would escape the limits of ``Connection``."""
+    options.setdefault("http", Connection)
     return uvicorn.Config(
-        app, http=Connection, ws="none", h11_max_incomplete_event_size=HEAD_BYTES, log_config=None, log_level="error", access_log=False,
+        app, ws="none", h11_max_incomplete_event_size=HEAD_BYTES, log_config=None, log_level="error", access_log=False,
         server_header=False, backlog=AT_ONCE, **options,
     )  # fmt: skip
 

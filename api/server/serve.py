@@ -17,6 +17,7 @@ import ssl
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
 from io import TextIOWrapper
 from ipaddress import ip_address
 from pathlib import Path
@@ -29,6 +30,7 @@ from api import server_record
 from api.server import connections
 from api.server.app import create_app
 from api.server.single_sign_on import Provider
+from api.server.tls import TlsConnection
 from keepstep.client.errors import SettingsError
 from orchestrator import bootstrap
 from orchestrator.roles import Role
@@ -154,12 +156,13 @@ def _tls(settings: Settings) -> dict[str, Any]:
     """Return uvicorn's options for TLS; none if it is off. Raises SettingsError."""
     if settings.tls_certificate is None:
         return {}
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(settings.tls_certificate, settings.tls_key, password="")
+        context.load_cert_chain(settings.tls_certificate, settings.tls_key, password="")
     except OSError as error:
         text = f"tls_certificate: cannot be used with its key ({error}); give both in PEM format, and the key without a password"
         raise SettingsError(text) from error
-    return {"ssl_certfile": settings.tls_certificate, "ssl_keyfile": settings.tls_key}
+    return {"http": partial(TlsConnection, context, {})}
 
 
 def _warn_if_open(listener: socket.socket) -> None:

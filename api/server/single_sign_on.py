@@ -5,14 +5,18 @@ The provider only proves an email address. What its owner may do is in KeepStep'
 
 from __future__ import annotations
 
+import os
+import ssl
 from typing import Any
 
+import httpx
 from starlette.middleware.sessions import SessionMiddleware
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from api.server.auth import SINGLE_SIGN_ON
+from keepstep.client.transport import CERTIFICATES
 from orchestrator.errors import Unavailable
 from orchestrator.settings import Settings
 
@@ -22,6 +26,16 @@ ANSWER_S = 10.0
 
 class NotSignedIn(Exception):
     """The provider did not prove an address. The text says why."""
+
+
+def _load_authorities() -> ssl.SSLContext:
+    """Return those that the environment names, else the usual ones and the system's.
+
+    authlib would load them for each request. That stops the whole server for 50 ms, and anyone can send such requests."""
+    context = httpx.create_ssl_context()
+    if not any(map(os.environ.get, CERTIFICATES)):
+        context.load_default_certs()
+    return context
 
 
 class Provider:
@@ -36,7 +50,7 @@ class Provider:
             client_id=settings.oidc_client_id,
             client_secret=settings.oidc_client_secret.get_secret_value(),
             server_metadata_url=f"{settings.oidc_issuer.rstrip('/')}/.well-known/openid-configuration",
-            client_kwargs={"scope": "openid email", "code_challenge_method": "S256", "timeout": ANSWER_S},
+            client_kwargs={"scope": "openid email", "code_challenge_method": "S256", "timeout": ANSWER_S, "verify": _load_authorities()},
         )
 
     async def begin(self, request: Request) -> Response:
@@ -50,6 +64,9 @@ class Provider:
 
     async def email(self, request: Request) -> str:
         """Return the verified address of the user whom the provider has sent back. Raises NotSignedIn."""
+        # authlib reports an error before it checks the state, so any link could put its text on our page.
+        if not await self._client.framework.get_state_data(request.session, request.query_params.get("state")):
+            raise NotSignedIn("this sign-in has expired, or began in another browser; try again")
         try:
             token = await self._client.authorize_access_token(request)  # checks state, signature, issuer, audience, expiry and nonce
             claims: dict[str, Any] = dict(token["userinfo"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -85,6 +86,23 @@ def test_the_providers_answer_works_only_in_the_browser_that_asked(team: Team) -
     victim = team.browser()
     victim.get("/login/sso")
     assert victim.get(way_back(team.browser(), "ann")).status_code == 403
+
+
+@pytest.mark.slow
+def test_only_the_provider_can_put_its_error_on_the_login_page(team: Team) -> None:
+    browser = team.browser()
+    state = httpx.URL(browser.get("/login/sso").headers["location"]).params["state"]
+    error = {"error": "denied", "error_description": "ask the help desk"}
+    assert "help desk" not in browser.get("/login/sso/callback", params=error | {"state": "guessed"}).text
+    assert "help desk" in browser.get("/login/sso/callback", params=error | {"state": state}).text
+
+
+@pytest.mark.slow
+def test_a_stranger_cannot_keep_the_server_busy_with_loading_certificates(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    browser, loads = team.browser(), []
+    monkeypatch.setenv("SSL_CERT_FILE", "authorities.pem")
+    monkeypatch.setattr(ssl.SSLContext, "load_verify_locations", lambda *arguments: loads.append(arguments))
+    assert (browser.get("/login/sso").status_code, loads) == (302, [])
 
 
 def test_the_server_serves_tls_and_clients_check_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,65 @@
+"""The limits for clients without a token also hold over TLS."""
+
+from __future__ import annotations
+
+import asyncio
+import select
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import httpx
+import pytest
+import trustme
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from api.server import connections
+from api.server.serve import Server, _listening, _tls
+from keepstep.client.transport import trusted
+from orchestrator.settings import load
+
+
+async def echo(scope: Scope, receive: Receive, send: Send) -> None:
+    with connections.trusted(scope):
+        body = await Request(scope, receive).body()
+        await Response(body, headers={"scheme": scope["scheme"]})(scope, receive, send)
+
+
+@pytest.fixture
+def client(tmp_path: Path) -> Iterator[httpx.Client]:
+    """A client of a server that runs ``echo`` over TLS."""
+    certificate, key = tmp_path / "server.pem", tmp_path / "server.key"
+    issued = trustme.CA().issue_cert("localhost")
+    issued.cert_chain_pems[0].write_to_path(certificate)
+    issued.private_key_pem.write_to_path(key)
+    settings = load(tmp_path, port=0, tls_certificate=certificate, tls_key=key)
+    up = threading.Event()
+    server = Server(connections.config(echo, lifespan="off", timeout_graceful_shutdown=1, **_tls(settings)), up.set)
+    with _listening(settings) as listener:
+        address = f"https://127.0.0.1:{listener.getsockname()[1]}"
+        thread = threading.Thread(target=lambda: asyncio.run(server.serve(sockets=[listener])))
+        thread.start()
+        assert up.wait(60)
+        with httpx.Client(base_url=address, verify=trusted(address, str(certificate)), trust_env=False, timeout=60) as made:
+            yield made
+        server.should_exit = True
+        thread.join(60)
+
+
+def test_the_oldest_unfinished_handshakes_give_way(client: httpx.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "most", lambda: 20)
+    with ExitStack() as stack:
+        silent = [stack.enter_context(socket.create_connection(("127.0.0.1", client.base_url.port or 0))) for _ in range(50)]
+        assert client.get("/").status_code == 200
+        assert select.select(silent, [], [], 0)[0] == silent[:41]
+
+
+def test_large_bodies_pass_in_both_directions(client: httpx.Client) -> None:
+    body = bytes(range(256)) * 20_000
+    for _ in range(2):
+        answer = client.post("/", content=body)
+        assert (answer.headers["scheme"], answer.content == body) == ("https", True)
