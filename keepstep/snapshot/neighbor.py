@@ -3,21 +3,26 @@
 With data parallelism, other nodes already have the model and the optimizer. They lack only a few kilobytes: random generators, the data
 position and buffers. The rank sends these itself, because its agent would be too late for short steps.
 
-The stream is the inbox's token, then for each snapshot its header, own arrays and own description. ``workers.state.inbox`` reads it.
+After the ``handshake``, the stream has each snapshot's header, own arrays and own description. ``workers.state.inbox`` reads it.
 """
 
 from __future__ import annotations
 
 import select
 import socket
+import threading
 import time
+from collections import deque
 from dataclasses import dataclass, field
 
 from keepstep.protocol.report import Identifier
+from keepstep.snapshot.handshake import RANK_GREETING, open_connection
 
 MAX_BYTES = 4 << 20  # larger own state, such as shards, is protected by parity
 SEND_S = 0.05  # the longest that a step waits for the network
 RECONNECT_S = 5.0
+HANDSHAKE_S = 30.0
+BACKLOG = 3  # the newest snapshots wait for the handshake, as many as the inbox keeps
 
 
 @dataclass(frozen=True)
@@ -48,24 +53,48 @@ class Neighbor:
         self._socket: socket.socket | None = None
         self._unsent = memoryview(b"")
         self._connect_at = 0.0
+        self._backlog: deque[bytes] = deque(maxlen=BACKLOG)  # not empty while a thread connects
+        self._lock = threading.Lock()
 
     def send(self, message: bytes) -> None:
         """Send one snapshot's own state, unless the previous one is still on its way."""
-        try:
-            if self._socket is None:
-                if time.monotonic() < self._connect_at:
-                    return
-                self._socket = self._address.connect()
-                self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                message = self._address.token.encode() + message
-            elif not self._flush(self._socket, 0.0):
-                return
-            self._unsent = memoryview(message)
-            self._flush(self._socket, SEND_S)
-        except OSError:
+        with self._lock:
             if self._socket is not None:
-                self._socket.close()
-            self._socket, self._connect_at = None, time.monotonic() + RECONNECT_S
+                self._send_message(self._socket, message)
+            elif time.monotonic() >= self._connect_at:
+                if not self._backlog:
+                    threading.Thread(target=self._connect, name="keepstep-neighbor", daemon=True).start()
+                self._backlog.append(message)
+
+    def _connect(self) -> None:
+        """Do the handshake, which no step should wait for, and send the backlog."""
+        address = self._address
+        try:
+            connection = open_connection(address.host, address.port, address.token, RANK_GREETING, HANDSHAKE_S)
+        except OSError:
+            with self._lock:
+                self._disconnect()
+            return
+        connection.setblocking(False)
+        with self._lock:
+            self._socket = connection
+            self._send_message(connection, b"".join(self._backlog))
+            self._backlog.clear()
+
+    def _send_message(self, connection: socket.socket, message: bytes) -> None:
+        try:
+            if self._flush(connection, 0.0):
+                self._unsent = memoryview(message)
+                self._flush(connection, SEND_S)
+        except OSError:
+            connection.close()
+            self._disconnect()
+
+    def _disconnect(self) -> None:
+        self._socket = None
+        self._unsent = memoryview(b"")
+        self._backlog.clear()
+        self._connect_at = time.monotonic() + RECONNECT_S
 
     def _flush(self, connection: socket.socket, limit_s: float) -> bool:
         """Return whether the kernel took all unsent bytes within ``limit_s`` seconds."""

@@ -1,15 +1,12 @@
 """A connection between two agents of a job. It blocks, so use it in a thread; the bytes of state then move without the GIL.
 
-Both ends prove that they know the token of the listening agent, without sending it. After that, the caller sends requests one after the
-other. A message is a typed value as JSON, and raw bytes may follow it.
+After the ``handshake``, the caller sends requests one after the other. A message is a typed value as JSON, and raw bytes may follow it.
 """
 
 from __future__ import annotations
 
 import contextlib
-import hmac
 import os
-import secrets
 import socket
 import struct
 from collections.abc import Callable, Iterator
@@ -18,22 +15,16 @@ from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
+from keepstep.snapshot.handshake import AGENT_GREETING, open_connection
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.tree import StateError
 
-GREETING = b"KEEPSTEP"  # a token has only hex digits, so it never begins like this
-NONCE = 24  # bytes; with the greeting, as long as a token
-PROOF = 32
 SILENCE_S = 30.0  # the other end counts as gone after this long without a byte
 LARGEST_MESSAGE = 1 << 24
 _LENGTHS = struct.Struct("<HI")  # of the name and the body
 _REFUSAL = "!"
 
 T = TypeVar("T")
-
-
-def proof(token: str, role: bytes, nonces: bytes) -> bytes:
-    return hmac.digest(token.encode(), role + nonces, "sha256")
 
 
 class Channel:
@@ -49,16 +40,8 @@ class Channel:
     @classmethod
     def open(cls, address: InboxAddress, silence_s: float = SILENCE_S) -> Channel:
         """Connect to the agent at ``address``."""
-        with _broken(), contextlib.ExitStack() as unless_proved:
-            channel = cls(unless_proved.enter_context(socket.create_connection((address.host, address.port), silence_s)), silence_s)
-            ours = secrets.token_bytes(NONCE)
-            channel.send_bytes(GREETING + ours)
-            nonces = ours + channel.receive_bytes(NONCE)
-            if not hmac.compare_digest(channel.receive_bytes(PROOF), proof(address.token, b"listener", nonces)):
-                raise ConnectionError(f"port {address.port} of {address.host} does not belong to this job")
-            channel.send_bytes(proof(address.token, b"caller", nonces))
-            unless_proved.pop_all()
-            return channel
+        with _broken():
+            return cls(open_connection(address.host, address.port, address.token, AGENT_GREETING, silence_s), silence_s)
 
     def close(self) -> None:
         self._socket.close()

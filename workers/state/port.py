@@ -13,9 +13,10 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
+from keepstep.snapshot.handshake import CALLER_ROLES, LISTENER_ROLE, NONCE, PROOF, RANK_GREETING, sign_nonces
 from keepstep.snapshot.neighbor import InboxAddress, family_of
 from keepstep.snapshot.tree import StateError
-from workers.state.channel import GREETING, NONCE, PROOF, Channel, proof
+from workers.state.channel import Channel
 from workers.system.background import in_thread
 
 TOKEN_S = 10.0  # for a new connection to prove itself
@@ -79,18 +80,10 @@ class Port:
             del self._strangers[oldest := next(iter(self._strangers))]
             with contextlib.suppress(OSError):
                 oldest.shutdown(socket.SHUT_RDWR)
-        self._strangers[connection], token = None, self.address.token
+        self._strangers[connection] = None
         try:
             async with asyncio.timeout(TOKEN_S):
-                first = await _read(connection, len(token))
-                if first.startswith(GREETING):
-                    nonces = first[len(GREETING) :] + (ours := secrets.token_bytes(NONCE))
-                    await asyncio.get_running_loop().sock_sendall(connection, ours + proof(token, b"listener", nonces))
-                    if hmac.compare_digest(await _read(connection, PROOF), proof(token, b"caller", nonces)):
-                        return False
-                elif hmac.compare_digest(first, token.encode()):
-                    return True
-                raise PermissionError("the caller does not belong to this job")
+                return await _challenge_caller(connection, self.address.token) == RANK_GREETING
         finally:
             self._strangers.pop(connection, None)
 
@@ -102,6 +95,18 @@ class Port:
                     self._handlers[type(request)](request, channel)
                 except StateError as error:
                     channel.refuse(str(error))
+
+
+async def _challenge_caller(connection: socket.socket, token: str) -> bytes:
+    """Do the listener's half of the handshake, and return the caller's greeting. Raises EOFError, OSError."""
+    greeting = await _read(connection, len(RANK_GREETING))
+    if greeting in CALLER_ROLES:
+        ours = secrets.token_bytes(NONCE)
+        nonces = await _read(connection, NONCE) + ours
+        await asyncio.get_running_loop().sock_sendall(connection, ours + sign_nonces(token, LISTENER_ROLE, nonces))
+        if hmac.compare_digest(await _read(connection, PROOF), sign_nonces(token, CALLER_ROLES[greeting], nonces)):
+            return greeting
+    raise PermissionError("the caller does not belong to this job")
 
 
 async def _read(connection: socket.socket, size: int) -> bytes:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import socket
 import time
@@ -46,6 +47,60 @@ def test_the_newest_small_states_arrive_and_strangers_are_ignored(tmp_path: Path
 
     asyncio.run(asyncio.wait_for(receive(), 60))
     assert [(copy.rank, copy.step, copy.whole) for copy in copies(tmp_path)] == [(1, 2, False), (1, 5, False)]
+
+
+def test_an_eavesdropper_learns_no_token_and_cannot_replay_a_rank(tmp_path: Path) -> None:
+    sent, answered = bytearray(), bytearray()
+    inbox = Inbox()
+    port = Port("127.0.0.1", inbox.receive)
+
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, record: bytearray) -> None:
+        with contextlib.closing(writer):
+            while data := await reader.read(4096):
+                record += data
+                writer.write(data)
+
+    async def tap(from_rank: asyncio.StreamReader, to_rank: asyncio.StreamWriter) -> None:
+        from_port, to_port = await asyncio.open_connection(port.address.host, port.address.port)
+        await asyncio.gather(forward(from_rank, to_port, sent), forward(from_port, to_rank, answered))
+
+    def replay() -> None:
+        with socket.create_connection((port.address.host, port.address.port)) as connection, contextlib.suppress(OSError):
+            connection.sendall(sent)
+            connection.shutdown(socket.SHUT_WR)
+            while connection.recv(4096):
+                pass
+
+    async def listen() -> None:
+        serving = asyncio.create_task(port.serve())
+        with contextlib.closing(await asyncio.start_server(tap, "127.0.0.1")) as tapped:
+            writer = SnapshotWriter(tmp_path, PLACE, 0, replace(port.address, port=tapped.sockets[0].getsockname()[1]))
+            write(writer, 1)
+            while not inbox.take(PLACE.generation):  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        await asyncio.to_thread(replay)
+        serving.cancel()
+
+    asyncio.run(asyncio.wait_for(listen(), 60))
+    assert port.address.token.encode() not in sent + answered
+    assert not inbox.take(PLACE.generation)
+
+
+def test_training_does_not_wait_for_a_neighbor_that_stalls_after_the_handshake(tmp_path: Path) -> None:
+    async def stall() -> None:
+        inbox = Inbox()
+        port = Port("127.0.0.1", inbox.receive)
+        serving = asyncio.create_task(port.serve())
+        writer = SnapshotWriter(tmp_path, PLACE, 0, port.address)
+        write(writer, 1)
+        while not inbox.take(PLACE.generation):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        for step in range(2, 21):  # this blocks the port's event loop
+            write(writer, step, MAX_BYTES // 2)
+        assert writer.newest == 20
+        serving.cancel()
+
+    asyncio.run(asyncio.wait_for(stall(), 60))
 
 
 @pytest.mark.parametrize("neighbor", ["never reads", "is gone"])

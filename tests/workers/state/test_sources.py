@@ -13,12 +13,13 @@ import numpy as np
 import pytest
 
 from keepstep.snapshot.blocks import BLOCK
+from keepstep.snapshot.handshake import AGENT_GREETING, NONCE, PROOF
 from keepstep.snapshot.slots import Part, open_slot, slot_path
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from tests.workers.state.ports import listening
 from workers.state import port as ports
-from workers.state.channel import GREETING, NONCE, PROOF, Channel
+from workers.state.channel import Channel
 from workers.state.sources import Address, MemorySource, PeerSource, Read, Source, size_of
 
 OWN = Address(step=7, world_size=2, rank=1, part=Part.OWN)
@@ -71,7 +72,7 @@ def test_both_ends_must_know_the_token(shm: Path) -> None:
         with pytest.raises(ConnectionError, match="does not belong to this job"):
             PeerSource(replace(port.address, token="0" * 32)).header(OWN)
         with contextlib.closing(Channel(socket.create_connection((port.address.host, port.address.port)))) as stranger:
-            stranger.send_bytes(GREETING + bytes(NONCE))
+            stranger.send_bytes(AGENT_GREETING + bytes(NONCE))
             stranger.send_bytes(stranger.receive_bytes(NONCE + PROOF)[NONCE:])  # the listener's own proof
             with contextlib.suppress(ConnectionError):
                 stranger.send(Read(OWN, 0, 10))

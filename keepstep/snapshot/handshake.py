@@ -1,0 +1,44 @@
+"""How a rank or an agent gets into an agent's port. Both ends prove that they know the port's token, without sending it.
+
+1. The caller sends its greeting and a nonce.
+2. The listener sends a nonce and its proof.
+3. The caller sends its proof.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hmac
+import secrets
+import socket
+
+AGENT_GREETING = b"KEEPSTEP"
+RANK_GREETING = b"KEEPRANK"  # of the same length
+CALLER_ROLES = {AGENT_GREETING: b"caller", RANK_GREETING: b"rank"}
+LISTENER_ROLE = b"listener"
+NONCE = 24  # bytes
+PROOF = 32  # bytes
+
+
+def sign_nonces(token: str, role: bytes, nonces: bytes) -> bytes:
+    """Return the proof of one end. It is worthless for another role or connection."""
+    return hmac.digest(token.encode(), role + nonces, "sha256")
+
+
+def open_connection(host: str, port: int, token: str, greeting: bytes, timeout_s: float) -> socket.socket:
+    """Connect to an agent's port, and do the caller's half of the handshake. Raises OSError."""
+    with contextlib.ExitStack() as unless_proved:
+        connection = unless_proved.enter_context(socket.create_connection((host, port), timeout_s))
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        ours = secrets.token_bytes(NONCE)
+        connection.sendall(greeting + ours, socket.MSG_NOSIGNAL)
+        with connection.makefile("rb") as stream:
+            answer = stream.read(NONCE + PROOF)
+        if len(answer) < NONCE + PROOF:
+            raise ConnectionError("the other node closed the connection")
+        nonces = ours + answer[:NONCE]
+        if not hmac.compare_digest(answer[NONCE:], sign_nonces(token, LISTENER_ROLE, nonces)):
+            raise ConnectionError(f"port {port} of {host} does not belong to this job")
+        connection.sendall(sign_nonces(token, CALLER_ROLES[greeting], nonces), socket.MSG_NOSIGNAL)
+        unless_proved.pop_all()
+        return connection
