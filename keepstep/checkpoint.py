@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -33,6 +34,15 @@ def load(path: str | os.PathLike[str], *, stage: int | None = None, rank: int | 
     return Checkpoint(files, stage, rank)
 
 
+@contextmanager
+def _refuse_malformed() -> Iterator[None]:
+    """Raise StateError for a tree that has correct checksums, but another form than KeepStep writes."""
+    try:
+        yield
+    except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, RuntimeError, StopIteration) as error:
+        raise StateError(f"the description of the saved state is invalid: {error!r}. Use another checkpoint") from error
+
+
 class Checkpoint:
     """The result of ``load``. ``step`` counts the steps of all stages. ``stage`` is one of ``stages``. ``parts`` has the names that the
     script passed to ``run.restore``.
@@ -41,6 +51,7 @@ class Checkpoint:
     the lowest rank's. They raise StateError and OSError. Tensors come back on the CPU, or as NumPy arrays if PyTorch is not installed.
     """
 
+    @_refuse_malformed()
     def __init__(self, files: StoredFiles, stage: int | None, rank: int | None) -> None:
         self._files, self._rank = files, rank
         self.job_id, self.step, self.world_size = files.manifest.job_id, files.manifest.step, files.manifest.world_size
@@ -54,6 +65,7 @@ class Checkpoint:
         self._saved = [stages[self.stage - 1] for stages, _ in by_rank]
         self.parts = tuple(dict.fromkeys(name for saved in self._saved for name in (*saved.shared, *saved.own.parts)))
 
+    @_refuse_malformed()
     def read(self, part: str = "model") -> Any:
         """Return a whole part, as its ``state_dict`` was."""
         return with_arrays(self._tree(part), self._array)
@@ -62,6 +74,7 @@ class Checkpoint:
         """Yield (dotted name, value) for a part. It reads one array at a time."""
         return ((name, with_arrays(value, self._array)) for name, value in flat(self._named(part)))
 
+    @_refuse_malformed()
     def export(self, path: str | os.PathLike[str], part: str = "model", format: str = "safetensors") -> Path:
         """Write a part, and return the new file or folder.
 
@@ -75,6 +88,7 @@ class Checkpoint:
         tree = self._tree(part)
         return tree if isinstance(tree, dict) else {part: tree}
 
+    @_refuse_malformed()
     def _tree(self, part: str) -> Any:
         if part not in self.parts:
             where = f"stage {self.stage} of {self.stages}" if self.stages > 1 else "this checkpoint"
@@ -91,6 +105,7 @@ class Checkpoint:
             warnings.warn(f"{text}. You get the plain tensors inside them", CheckpointWarning, stacklevel=1)
         return tree
 
+    @_refuse_malformed()
     def _array(self, array: StoredArray) -> Any:
         spec, data = array.spec, self._files.read(array)
         if spec.kind == "torch" and find_spec("torch") is not None:

@@ -18,7 +18,7 @@ from keepstep.snapshot.file_index import FileIndex, changed, parse_index
 from keepstep.snapshot.format import FileEntry, Manifest, SavedTree, rank_file, shared_file
 from keepstep.snapshot.layout import extents, specs_from_json
 from keepstep.snapshot.slots import Part
-from keepstep.snapshot.tree import LeafSpec, StateError
+from keepstep.snapshot.tree import LeafSpec, StateError, check_spec
 
 Opener = Callable[[FileEntry, int], RawIOBase | BinaryIO]  # opens a file at a byte
 
@@ -55,8 +55,8 @@ class Contents:
         """Return the arrays of a part, in the order of its tree."""
         try:
             specs = specs_from_json(self.tree(rank, part).leaves)
-            if not all(type(spec.path) is str and type(spec.size) is int for spec in specs):
-                raise TypeError("an array has no path or no size")
+            for spec in specs:
+                check_spec(spec)
             return specs
         except (TypeError, ValueError) as error:
             raise StateError(f"the description of the saved state is invalid: {type(error).__name__}: {error}") from error

@@ -33,7 +33,8 @@ LARGEST_MANIFEST = 128 << 20  # bytes; parsing needs 20 times as much memory
 MOST_RANKS = 1 << 16
 
 _NAME = re.compile(r"step-(\d{12})\.a(\d{1,9})\.g(\d{1,9})")
-_FILE = re.compile(r"((shared|rank)-\d{1,9}|frozen-[0-9a-f]{32})\.safetensors")
+_FILE = re.compile(r"((shared|rank)-[0-9]{1,9}|frozen-[0-9a-f]{32})\.safetensors")
+_JOB_ID = re.compile(r"[\w.-]{0,64}", re.ASCII)
 _LARGEST_FILE, _LATEST = 1 << 46, 1 << 37  # bytes; Unix seconds, in the year 6325
 
 
@@ -192,7 +193,7 @@ def manifest_bytes(manifest: Manifest) -> bytes:
 def parse_manifest(data: bytes) -> Manifest:
     """Parse a manifest. Do not trust it, because a job can write there. Raises StateError if it is damaged, forged or too new."""
     try:
-        outer = json.loads(data)
+        outer = json.loads(data.decode())
         body = outer["manifest"]
         if body["format"] > FORMAT:
             raise IncompatibleCheckpoint(
@@ -212,8 +213,8 @@ def parse_manifest(data: bytes) -> Manifest:
         if not _is_plausible(manifest):
             raise StateError("the manifest has file names or numbers that KeepStep never writes, so another program created it")
         return manifest
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
-        raise StateError(f"cannot read the manifest: {type(error).__name__}: {error}") from error
+    except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
+        raise StateError(f"cannot read the manifest: {error!a:.200}") from error
 
 
 def _is_plausible(manifest: Manifest) -> bool:
@@ -222,10 +223,14 @@ def _is_plausible(manifest: Manifest) -> bool:
     of_files = (number for file in manifest.files for number in (file.bytes, file.node, file.index_bytes))
     numbers = (manifest.attempt, manifest.generation, manifest.step, *of_files)
     return (
-        isinstance(manifest.job_id, str)
+        manifest.format in (1, FORMAT)
+        and _JOB_ID.fullmatch(manifest.job_id) is not None
+        and max(manifest.attempt, manifest.generation) < 10**9
+        and sum(file.bytes for file in manifest.files) < 1 << 62
         and len(names) == len(manifest.files)
         and all(_FILE.fullmatch(name) for name in names)
         and (manifest.inline is None or names.issuperset(manifest.inline.where.values()))
+        and (manifest.inline is None or all(type(tree.leaves) is list for tree in manifest.inline.own.values()))
         and all(type(number) is int and 0 <= number < _LARGEST_FILE for number in numbers)
         and all(file.index_bytes <= min(file.bytes, LARGEST_MANIFEST) for file in manifest.files)
         and type(manifest.world_size) is int

@@ -59,11 +59,11 @@ def extents(read: Callable[[int, int], memoryview], size: int) -> dict[str, tupl
         found = {}
         for path, entry in entries.items():
             start, end = entry["data_offsets"]
-            if not 0 <= start <= end <= size - 8 - length:
+            if not (type(start) is type(end) is int and 0 <= start <= end <= size - 8 - length):
                 raise ValueError(f"{path} is outside the file")
             found[path] = (8 + length + start, 8 + length + end)
         return found
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise StateError(f"not a safetensors file: {error}") from error
 
 

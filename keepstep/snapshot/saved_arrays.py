@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
-from keepstep.snapshot.tree import MAPPINGS, SCALARS, LeafSpec, is_torch, numpy_type
+from keepstep.snapshot.tree import MAPPINGS, SCALARS, LeafSpec, StateError, is_torch, numpy_type
 
 CHUNK = 8 << 20  # bytes per range, unless one row has more
 
@@ -48,11 +48,14 @@ class SavedArray:
 
     @property
     def dtype(self) -> Any:
-        if self.spec.kind != "torch":
-            return numpy_type(self.spec.dtype)
-        import torch
+        try:
+            if self.spec.kind != "torch":
+                return numpy_type(self.spec.dtype)
+            import torch
 
-        return getattr(torch, self.spec.dtype)
+            return getattr(torch, self.spec.dtype)
+        except AttributeError as error:
+            raise StateError(f"{self.spec.path} has the unknown type {self.spec.dtype}. Use the libraries that saved it") from error
 
     def can_fill(self, target: Any) -> bool:
         """Whether ``target`` is an ordinary array of the same library and element type, with memory for each element."""

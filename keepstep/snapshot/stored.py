@@ -93,8 +93,11 @@ class StoredFiles:
         if pieces[0][0] == whole(spec.shape):
             return self._bytes(pieces[0][1])
         width = spec.size // math.prod(spec.shape)
+        copies = plan_copies(whole(spec.shape), [box for box, _ in pieces])
+        if sum(self._extent(piece).size for piece in {piece for _, piece in pieces}) < spec.size:
+            raise StateError(f"the saved shards of {spec.path} have fewer bytes than its shape needs. Use another checkpoint")
         out = np.empty((*spec.shape, width), np.uint8)  # as bytes, because NumPy lacks types such as bfloat16
-        for copy in plan_copies(whole(spec.shape), [box for box, _ in pieces]):
+        for copy in copies:
             box, piece = pieces[copy.piece]
             target = out[copy.target]
             if target.flags.c_contiguous and target.size == piece.spec.size:  # the usual shard needs no buffer

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import sys
 from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict
@@ -30,6 +31,9 @@ SAFETENSORS_TYPES = {
     "uint64": "U64", "uint32": "U32", "uint16": "U16", "uint8": "U8", "bool": "BOOL", "complex64": "C64",
     "float8_e4m3fn": "F8_E4M3", "float8_e5m2": "F8_E5M2",
 }  # fmt: skip
+# The element types that a checkpoint may name. NumPy's own names end with their bytes, the others have their bits.
+_NUMPY_TYPE = re.compile(r"[<>|](?:b1|[iu][1248]|f(?:2|4|8|16)|c(?:8|16|32))")
+_NAMED_TYPE = re.compile(r"bool|(?:u?int|b?float|b?complex|bits)([1-8]|16|32|64|128)(?:x[248]|_e[0-9]m[a-z0-9_]+)?")
 
 
 class StateError(Exception):
@@ -113,7 +117,7 @@ def unflatten(skeleton: Any, leaves: Sequence[Any]) -> Any:
     """Rebuild the tree from ``leaves`` in the order of ``flatten``. Raises StateError if the skeleton is invalid."""
     try:
         return _decode(skeleton, leaves)
-    except (KeyError, IndexError, TypeError, ValueError) as error:
+    except (KeyError, IndexError, TypeError, ValueError, OverflowError, RecursionError) as error:
         raise StateError(f"the description of the saved state is invalid: {type(error).__name__}: {error}") from error
 
 
@@ -124,6 +128,26 @@ def spec_of(path: str, leaf: Any) -> LeafSpec:
         return LeafSpec(path, "torch", str(leaf.dtype)[6:], tuple(leaf.shape), leaf.numel() * leaf.element_size())
     kind = "numpy" if hasattr(leaf, "__setitem__") else "scalar"
     return LeafSpec(path, kind, _numpy_name(path, leaf.dtype), tuple(leaf.shape), leaf.nbytes)
+
+
+def check_spec(spec: LeafSpec) -> None:
+    """Raise ValueError or TypeError unless ``spec_of`` can have returned it. Its shape and type decide what a restore allocates."""
+    if type(spec.path) is not str or spec.kind not in ("numpy", "scalar", "torch"):
+        raise ValueError("an array has no path or no kind")
+    if len(spec.shape) > MAX_DEPTH or not all(type(number) is int and 0 <= number < 1 << 63 for number in (spec.size, *spec.shape)):
+        raise ValueError(f"{spec.path!r} has an invalid shape or size")
+    if math.prod(spec.shape) * _element_bytes(spec) != spec.size:
+        raise ValueError(f"the size of {spec.path!r} does not fit its shape")
+
+
+def _element_bytes(spec: LeafSpec) -> int:
+    if spec.kind != "torch" and _NUMPY_TYPE.fullmatch(spec.dtype):
+        return int(spec.dtype[2:])
+    library, _, name = str(spec.dtype).rpartition(".")
+    named = _NAMED_TYPE.fullmatch(name)
+    if named is None or library != ("" if spec.kind == "torch" else "ml_dtypes"):
+        raise ValueError(f"{spec.path!r} has no numeric type")
+    return math.ceil(int(named[1] or 8) / 8)
 
 
 def materialize(spec: LeafSpec, data: memoryview) -> Any:
