@@ -148,7 +148,7 @@ class KeepStep(_Callback):
             self._first_epoch = self.params["epochs"] if saved["stopped"] else saved["epoch"]
             for logger in self._csv_loggers():
                 if logger.filename in saved["csv"]:  # otherwise CSVLogger would overwrite the file
-                    os.truncate(logger.filename, saved["csv"][logger.filename])
+                    os.truncate(logger.filename, min(saved["csv"][logger.filename], os.path.getsize(logger.filename)))
                     logger.append = True
 
     def _warn_about_unsaved(self, source: Batches | None) -> None:

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.frameworks.internals import require
-from keepstep.frameworks.model_files import GONE, Move, copy, location
+from keepstep.frameworks.model_files import GONE, SOURCES, Move, copy_named_file, describe_loss, location
 from keepstep.frameworks.patching import patched, preceded
+from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.frameworks.pytorch.engine import has_open_window
 from keepstep.frameworks.pytorch.wrapping import is_engine
 from keepstep.frameworks.trainers.lightning_files import is_intact
@@ -26,6 +27,7 @@ from keepstep.snapshot.tree import is_torch
 
 # Lightning comes under two names, and each accepts only its own callbacks.
 _BASES = [import_module(name).Callback for name in ("lightning.pytorch", "pytorch_lightning") if find_spec(name.partition(".")[0])]
+_MODEL_PATHS = ("best_model_path", "kth_best_model_path", "last_model_path")  # in the state of a ModelCheckpoint
 _UNSUPPORTED = ("LearningRateFinder", "BatchSizeFinder", "StochasticWeightAveraging", "WeightAveraging", "BaseFinetuning")
 
 
@@ -59,6 +61,12 @@ def _loads_elsewhere(owner: Any) -> bool:
     if hook.__module__.startswith(("lightning.", "pytorch_lightning.")):
         return False
     return not vars(owner).keys() & set(getattr(getattr(hook, "__code__", None), "co_names", ()))
+
+
+def _confine_checkpoint(callback: Any, name: str) -> str:
+    """Return the path of a checkpoint in the folder of a ModelCheckpoint, whatever ``name`` is. Lightning loads and deletes that file."""
+    inside = os.path.normpath(f"/{name}").lstrip("/").replace("::", "_")  # fsspec would read a chain of URLs
+    return f"{callback.dirpath}/{inside.removesuffix(callback.FILE_EXTENSION)}{callback.FILE_EXTENSION}"
 
 
 class _Fit(Training):
@@ -179,36 +187,45 @@ class _Fit(Training):
             loop.on_iteration_done()  # turns off Lightning's own rules for resuming
         if state["midway"]:
             self.loop._restarting, self.loop._restart_stage = state["restarting"]
-            self.loop.on_advance_start()  # its hooks may set what is in no snapshot
+            with restrict_pickle(False):  # hooks read the script's own files
+                self.loop.on_advance_start()  # they may set what is in no snapshot
             self.loop.epoch_progress.load_state_dict(state["epochs"])
             if names := ", ".join(state["averaged"]):
                 self.warn(f"this epoch's average of {names}", "This matters only if a scheduler or a callback monitors it")
         self._midway, self.trainer.should_stop = state["midway"], state["stopped"]
         for callback in self.trainer.callbacks:
             if saved := state["callbacks"].get(callback.state_key):
-                if callback in self.trainer.checkpoint_callbacks and saved.get("dirpath"):
+                if callback in self.trainer.checkpoint_callbacks and getattr(callback, "dirpath", None) and "best_model_path" in saved:
                     saved = self._find_checkpoints(callback, saved, Move(state["location"]))
                 callback.load_state_dict(saved)
 
     def _find_checkpoints(self, callback: Any, saved: dict[str, Any], move: Move) -> dict[str, Any]:
         """Return the state of a ModelCheckpoint for its present folder. Lightning would forget the best model if that is a new one."""
-        old = str(saved["dirpath"])
-        if self.trainer.strategy.broadcast(not move and os.path.isdir(old)):  # other nodes may not see rank 0's folder
+        old = str(saved.get("dirpath"))
+        is_same_folder = not SOURCES.is_foreign and not move and os.path.isdir(old)
+        if self.trainer.strategy.broadcast(is_same_folder):  # other nodes may not see rank 0's folder
             callback.dirpath = old  # the logger has begun a new version
 
-        def relocated(path: Any) -> Any:
-            if not isinstance(path, str) or not path.startswith(f"{old}/") or "://" in f"{old}{callback.dirpath}":
+        def relocated(path: Any, is_model: bool) -> Any:
+            is_inside = isinstance(path, str) and path.startswith(f"{old}/")
+            is_remote = "://" in f"{old}{callback.dirpath}"
+            if SOURCES.is_foreign and path and (is_model or is_inside):
+                new = _confine_checkpoint(callback, str(path).removeprefix(f"{old}/"))
+            elif is_inside and not is_remote:
+                new = str(callback.dirpath) + path.removeprefix(old)
+            else:
                 return path
-            new = str(callback.dirpath) + path.removeprefix(old)
-            if not copy(path, new) and self.trainer.is_global_zero:
+            is_there = new == path if is_remote else copy_named_file(str(path), new)
+            if not is_there and self.trainer.is_global_zero:
                 self._lost[new] = callback
             return new
 
-        best = {relocated(path): score for path, score in saved.get("best_k_models", {}).items()}
-        found = {key: relocated(value) for key, value in saved.items()} | {"dirpath": callback.dirpath, "best_k_models": best}
+        best = {relocated(path, True): score for path, score in saved.get("best_k_models", {}).items()}
+        found = {key: relocated(value, key in _MODEL_PATHS) for key, value in saved.items()}
+        found |= {"dirpath": callback.dirpath, "best_k_models": best}
         # If others have replaced it, the steps that are about to be repeated will write those again.
-        if found.get("best_model_path") in self._lost and not (os.path.isdir(old) and os.listdir(old)):
-            self.run._session.warn(EventReason.STATE_NOT_SAVED, found["best_model_path"], GONE.format(path=saved["best_model_path"]))
+        if found.get("best_model_path") in self._lost and not (SOURCES.allows(old) and os.path.isdir(old) and os.listdir(old)):
+            self.run._session.warn(EventReason.STATE_NOT_SAVED, found["best_model_path"], describe_loss(saved["best_model_path"]))
         return found
 
     def _warn_if_best_is_gone(self) -> None:

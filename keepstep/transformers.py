@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,8 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import ExportableState
 
 from keepstep.frameworks.internals import require
-from keepstep.frameworks.model_files import GONE, copy
+from keepstep.frameworks.model_files import GONE, SOURCES, copy, copy_named_file, describe_loss
+from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.frameworks.pytorch.wrapping import unwrap
 from keepstep.frameworks.trainers.replay import private_worker_seeds
 from keepstep.frameworks.trainers.training import Training, in_job, replaces_checkpoint, wrap
@@ -171,33 +172,40 @@ class _Train(Training):
 
     def _load(self, saved: dict[str, Any]) -> None:
         trainer, self._epoch, self._resumed = self.trainer, saved["epoch"], True
-        vars(trainer.state).update(saved["state"], log_history=[json.loads(line) for line in saved["history"].splitlines()])
-        vars(trainer).update(saved["totals"])
-        if trainer.state.best_model_checkpoint:
+        vars(trainer.state).update(_pick_fields(saved["state"], _STATE))
+        if not isinstance(trainer.state.best_global_step, int | None):  # the trainer makes a path of it
+            raise StateError("restore: the best step of the checkpoint is not a number, so KeepStep did not write it. Use another one")
+        trainer.state.log_history = [json.loads(line) for line in saved["history"].splitlines()]
+        vars(trainer).update(_pick_fields(saved["totals"], _TOTALS))
+        if trainer.state.best_model_checkpoint is not None:
             self._find_best(*saved["folders"])
         trainer._tr_loss.copy_(saved["loss"])
         if saved["midway"]:  # its hooks may set what is in no snapshot
             trainer.state.epoch = saved["began_at"]
-            self._begin_epoch()
+            with restrict_pickle(False):  # they read the script's own files
+                self._begin_epoch()
             trainer.state.epoch = saved["state"]["epoch"]
         trainer.control.should_training_stop = saved["stopped"] or trainer.state.global_step >= trainer.state.max_steps
         for name, callback in self._callbacks().items():
-            vars(callback).update(saved["callbacks"].get(name, {}))
+            vars(callback).update(_pick_fields(saved["callbacks"].get(name, {}), callback.state().get("attributes", {})))
 
     def _find_best(self, output_dir: str, best: str) -> None:
         """Bring the best checkpoint from the earlier ``output_dir`` into this one, where the trainer looks for it."""
         args, state = self.trainer.args, self.trainer.state
-        if os.path.isdir(aside := _aside(output_dir, best, state.best_metric)):
+        if SOURCES.is_foreign:  # the trainer loads this folder at the end
+            state.best_model_checkpoint = os.path.join(args.output_dir, f"checkpoint-{state.best_global_step}")
+        aside = _aside(output_dir, best, state.best_metric)
+        if SOURCES.allows(aside) and os.path.isdir(aside):
             best, self._shares_folder = aside, True
-        if os.path.dirname(best) == output_dir:
+        if os.path.dirname(best) == output_dir and (self._shares_folder or not SOURCES.is_foreign):
             state.best_model_checkpoint = os.path.join(args.output_dir, os.path.basename(best))
-        copy(best, state.best_model_checkpoint)
+        copy_named_file(best, state.best_model_checkpoint)
         if args.should_save and not _holds_best(state):
             self._lost_best = state.best_model_checkpoint
             # If a later one has replaced it, the steps that are about to be repeated will write that one again.
             steps = (path.name.removeprefix("checkpoint-") for path in Path(output_dir).glob("checkpoint-*"))
-            if not any(step.isdecimal() and int(step) > state.global_step for step in steps):
-                self.run._session.warn(EventReason.STATE_NOT_SAVED, self._lost_best, GONE.format(path=best))
+            if not SOURCES.allows(output_dir) or not any(step.isdecimal() and int(step) > state.global_step for step in steps):
+                self.run._session.warn(EventReason.STATE_NOT_SAVED, self._lost_best, describe_loss(best))
 
     def _check_best(self) -> None:
         """Raise StateError if the trainer is about to load a best model that is gone. It would only log a line and keep the last one."""
@@ -207,6 +215,11 @@ class _Train(Training):
             if self.trainer.args.load_best_model_at_end:
                 raise StateError(_NO_BEST_MODEL.format(path=os.path.abspath(lost)))
             state.best_model_checkpoint = None
+
+
+def _pick_fields(saved: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
+    """Return only the fields that we save. A checkpoint may come from anyone."""
+    return {name: value for name, value in saved.items() if name in names}
 
 
 def _aside(output_dir: str, best: str, score: float) -> str:

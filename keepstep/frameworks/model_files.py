@@ -1,6 +1,7 @@
 """Finds the model files that restored state refers to, such as the best model so far.
 
 A retry has its own folder, so it gets copies: it may then replace or delete them, and the files of the earlier job stay as they are.
+State from ``start_from`` may have any author, so it can name only files in the folders that the agent allows.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import fcntl
 import os
 import shutil
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 
@@ -20,6 +21,42 @@ GONE = (
     "The model {path} was saved before the restart, but it is gone. If it is the best one, this job cannot export its best model. "
     "Keep such files on a shared file system, and keep a job until its retry has started"
 )
+OUT_OF_REACH = (
+    "The checkpoint names the model {path}, but KeepStep copies files only from the folder of the job in start_from.job. "
+    "If it is the best model, this job cannot export it. Start from that job, or put the file where your script would have written it"
+)
+
+
+class SourceFolders:
+    """Where the files may be that the state of the current stage names. ``folders`` is None if the job wrote that state itself."""
+
+    def __init__(self) -> None:
+        self.folders: Sequence[str] | None = None
+
+    @property
+    def is_foreign(self) -> bool:
+        return self.folders is not None
+
+    @property
+    def is_imported(self) -> bool:
+        """Whether the state comes from ``start_from.path``."""
+        return self.folders == []
+
+    def allows(self, path: str) -> bool:
+        """Whether the path is in one of the folders, and no link leads out of them."""
+        if self.folders is None:
+            return True
+        found = Path(os.path.realpath(path))
+        roots = (Path(os.path.realpath(os.path.dirname(folder)), os.path.basename(folder)) for folder in self.folders)
+        return ".." not in Path(path).parts and any(map(found.is_relative_to, roots))
+
+
+SOURCES = SourceFolders()
+
+
+def describe_loss(path: str) -> str:
+    """Return the warning for a model that ``copy_named_file`` could not provide."""
+    return (GONE if SOURCES.allows(path) else OUT_OF_REACH).format(path=path)
 
 
 def location() -> dict[str, str]:
@@ -48,9 +85,12 @@ class Move:
     def copy_best_files(self) -> None:
         """Copy the files and folders with "best" in their name. Many scripts write one, and keep only its score in their state."""
         for old, _ in self._folders:
+            if not SOURCES.allows(old):
+                print(f"keepstep: This job gets no best model from {old!r}. That needs a retry or start_from.job", flush=True)
+                continue
             for path in _named_best(old):
                 try:
-                    copy(path, self.relocated(path), replace=path.endswith(SUFFIXES))
+                    copy_named_file(path, self.relocated(path), replace=path.endswith(SUFFIXES))
                 except OSError as error:  # the script may not need it
                     print(f"keepstep: Cannot copy {path} to this job's folder: {error}", flush=True)
 
@@ -59,6 +99,14 @@ def _named_best(top: str) -> Iterator[str]:
     for folder, folders, files in islice(os.walk(top), SEARCHED_FOLDERS):
         yield from (os.path.join(folder, name) for name in (*folders, *files) if "best" in name.lower() and not name.startswith("."))
         folders[:] = [name for name in folders if "best" not in name.lower() and not name.startswith(".")]
+
+
+def copy_named_file(source: str, target: str, replace: bool = True) -> bool:
+    """Like ``copy``, for a source that restored state names. It copies nothing from outside of SOURCES."""
+    inside = (os.path.join(folder, name) for folder, folders, files in os.walk(source, followlinks=True) for name in (*folders, *files))
+    if SOURCES.is_foreign and not (SOURCES.allows(source) and all(map(SOURCES.allows, inside))):
+        return os.path.exists(target)
+    return copy(source, target, replace)
 
 
 def copy(source: str, target: str, replace: bool = True) -> bool:

@@ -14,6 +14,7 @@ from collections.abc import Collection
 from numbers import Real
 from typing import Any
 
+from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.in_place import filled, is_tree
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
@@ -85,8 +86,11 @@ def load_into(part: Any, state: Any) -> Any:
     if hasattr(part, "load_state_dict"):
         part.load_state_dict(state)
     elif hasattr(part, "bit_generator"):
+        _check_numpy_position(state)
         part.bit_generator.state = state
     elif hasattr(part, "get_state") and hasattr(part, "set_state"):
+        if is_a(part, "numpy.random.RandomState"):
+            _check_numpy_position(state)
         part.set_state(state)
     elif isinstance(part, random.Random):
         part.setstate(_python_tuple(state))
@@ -194,11 +198,20 @@ def set_random_state(state: dict[str, Any]) -> None:
         if "numpy" in state:
             import numpy as np
 
+            _check_numpy_position(state["numpy"])
             np.random.set_state(state["numpy"])
     except (KeyError, TypeError, ValueError) as error:
         raise StateError(f"cannot restore the state of the random generators: {error}") from error
 
 
+def _check_numpy_position(state: Any) -> None:
+    """Raise ValueError if a generator's position is outside its buffer. NumPy would read the memory there."""
+    positions = [state["state"].get("pos", 0), state.get("buffer_pos", 0)] if isinstance(state, dict) else [state[2]]
+    if not all(0 <= position <= _TWISTER_WORDS for position in positions):
+        raise ValueError("the position of a random generator is invalid")
+
+
+_TWISTER_WORDS = 624
 _WORDS = struct.Struct("625I")  # state of Python's generator
 
 

@@ -29,6 +29,7 @@ class RestoreFrom:
     source: str
     staged: str | None
     world_size: int | None = None  # if another number of ranks took the snapshots
+    source_folders: list[str] | None = None  # for the state of ``start_from``: where the files that it names may be
 
 
 @dataclass(frozen=True)
@@ -103,7 +104,7 @@ def _whole(text: str) -> int:
 
 def _restore(text: str) -> RestoreFrom:
     value = json.loads(text)
-    return RestoreFrom(int(value["step"]), str(value["source"]), value.get("staged"), value.get("world_size"))
+    return RestoreFrom(int(value["step"]), str(value["source"]), value.get("staged"), value.get("world_size"), value.get("source_folders"))
 
 
 class _Variable(NamedTuple):

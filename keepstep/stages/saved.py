@@ -14,6 +14,7 @@ from keepstep.snapshot.saved_arrays import loaded
 from keepstep.stages.keys import StageKey
 
 STAGES = "keepstep:stages"
+SOURCE_FOLDERS = "source_folders"  # attached to the state of ``start_from`` until its stage saves its own: see ``RestoreFrom``
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,7 @@ from keepstep.snapshot.tree import StateError, StateUnavailable
 from keepstep.stages.caller import NAME_VARIABLE, Caller, find_caller
 from keepstep.stages.handover import Handover, Outcome, has_finished, hold, note_finished, read_handover, release
 from keepstep.stages.keys import StageKey, find_stage, guess_stage
-from keepstep.stages.saved import SavedStage, pack, unpack
+from keepstep.stages.saved import SOURCE_FOLDERS, SavedStage, pack, unpack
 
 PENDING_POLL_S = 0.002
 BROKEN_OFF = (
@@ -206,6 +206,10 @@ class Stages:
         self._restored, handover.step = None, max(handover.step, state.step)
         self._is_resized = bool(state.ranks)
         stages, last = stages_of(self._environment, state, elastic)
+        if not handover.snapshot and begin is not None and begin.source_folders is not None:
+            for stage in stages:
+                if stage.own.attached.get(SOURCE_FOLDERS) != []:  # imported state gains nothing by passing through a job
+                    stage.own.attached[SOURCE_FOLDERS] = begin.source_folders
         if handover.restored is None:
             self._remember(stages)
         stages[last] = replace(stages[last], finished=handover.trained_to == state.step)

@@ -8,7 +8,8 @@ from types import MethodType
 from typing import Any
 
 from keepstep.frameworks.in_place import Originals
-from keepstep.frameworks.model_files import Move, location
+from keepstep.frameworks.model_files import SOURCES, Move, location
+from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.frameworks.plain import refill, replaces
 from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, StepListener, Tunes, Wraps
 from keepstep.frameworks.settings import Settings
@@ -18,7 +19,7 @@ from keepstep.rank.reporter import Reporter
 from keepstep.reasons import EventReason
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.structure import CHANGED, differences
-from keepstep.stages.saved import SavedStage
+from keepstep.stages.saved import SOURCE_FOLDERS, SavedStage
 from keepstep.stages.sequence import Stages
 from keepstep.stages.weights_watch import WeightsWatch
 from keepstep.unsaved.watch import Watch
@@ -97,9 +98,11 @@ class Stage:
         parts = given
         with self._stages.begin(given, elastic) as saved:
             self._originals = originals = Originals(given)
+            SOURCES.folders = saved.own.attached.get(SOURCE_FOLDERS) if saved else None
             if saved is not None:
                 saved.own.replaced = originals.guess_replaced(given, saved.own.attached.get("in_place") or ()) | saved.own.replaced
-                parts = self._framework.apply(parts, saved.shared, saved.own)
+                with restrict_pickle(SOURCES.is_imported):
+                    parts = self._framework.apply(parts, saved.shared, saved.own)
                 self._framework.reseed(saved.reseed, parts, rank)
                 self._restored_attached = saved.own.attached
         self.job_steps = self._stages.job_steps

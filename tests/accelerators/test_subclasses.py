@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,14 @@ def test_a_subclass_is_rebuilt_with_its_settings() -> None:
 def test_a_restore_calls_only_imported_tensor_classes(name: list[str], problem: str) -> None:
     with pytest.raises(StateError, match=problem):
         fit("w", node_of(Wrapped(torch.ones(2))) | {SUBCLASS: name}, torch.ones(2))
+
+
+def test_settings_may_name_only_a_function_that_a_tensor_of_the_script_has() -> None:
+    node = node_of(Wrapped(torch.ones(2), math.erf))
+    node["settings"]["container"]["pairs"][1]["nodes"] = [{"named": ["math", "cbrt"]}]
+    with pytest.raises(StateError, match=r"does not restore math\.cbrt"):
+        fit("w", node, Wrapped(torch.ones(2)))
+    assert fit("w", node, Wrapped(torch.ones(2), math.cbrt)).recipe is math.cbrt
 
 
 class Opaque(torch.Tensor):

@@ -13,6 +13,7 @@ from keepstep.protocol.rank_config import RankConfig, RestoreFrom
 from keepstep.protocol.report import Source
 from keepstep.rank.roles import serves
 from keepstep.snapshot.writer import RankPosition
+from workers.agent.working_dir import home_of, saved_folder
 from workers.checkpoint.storage import local_path
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.group_spec import GroupSpec
@@ -111,6 +112,7 @@ def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder
     per_node, role, restore = spec.resources.processes_per_node, spec.role_of(rank), order.restore
     size = spec.processes if serves(role) else spec.world_size  # training ranks do not count the serving ones
     every, snapshot_every = spec.checkpoint.every_steps, spec.checkpoint.snapshot_every_steps
+    restore_from = RestoreFrom(restore.step, str(restore.source), staged, restore.world_size, _source_folders(spec, restore.step))
     return RankConfig(
         place=RankPosition(rank, size, local_rank, min(per_node, size), order.generation),
         framework=spec.framework,
@@ -119,7 +121,7 @@ def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder
         shm=Path(shm),
         every_steps=None if every == "auto" else every,
         snapshot_every=None if snapshot_every == "auto" else snapshot_every,
-        restore=None if restore.source == Source.NONE else RestoreFrom(restore.step, str(restore.source), staged, restore.world_size),
+        restore=None if restore.source == Source.NONE else restore_from,
         store_secret=order.store_secret,
         trial=spec.trial,
         stop_at=spec.stop_at,
@@ -128,6 +130,19 @@ def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder
         role=role,
         unprotected=every is None and spec.checkpoint.every_seconds is None,
     )
+
+
+def _source_folders(spec: GroupSpec, step: int) -> list[str] | None:
+    """Return the folders whose files the state of ``step`` may name. None: any, because this job or the one that it retries wrote it."""
+    origin = spec.origin
+    if origin is None or step > origin.step:
+        return None
+    if not origin.job_id:
+        return []
+    if os.path.basename(spec.parent_url or "") == origin.job_id:
+        return None
+    work = home_of(origin.url.rsplit("/", 2)[0], origin.job_id) / "work"
+    return [str(work), str(saved_folder(work))]
 
 
 def _torchrun(spec: GroupSpec, position: int, rank: int, order: LaunchOrder) -> dict[str, str]:

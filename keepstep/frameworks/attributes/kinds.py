@@ -51,11 +51,11 @@ def has_state_dict(value: Any) -> bool:
 def is_tool(value: Any) -> bool:
     """Whether the value is a tool rather than training state, such as a function, a file, a tracker or a dataset."""
     kind: type = type(value)
-    return isinstance(value, _TOOL_TYPES) or (not is_module(value) and not isinstance(value, CONTAINERS) and _is_tool_type(kind))
+    return isinstance(value, _TOOL_TYPES) or (not is_module(value) and not isinstance(value, CONTAINERS) and is_tool_type(kind))
 
 
 @cache
-def _is_tool_type(kind: type) -> bool:
+def is_tool_type(kind: type) -> bool:
     if package_of(kind) not in _TOOLS and any(base.__name__.endswith("Callback") for base in kind.__mro__):
         return False  # the user's own, inside another one
     return any(package_of(base) in _TOOLS or str(base.__module__).startswith(_TOOL_MODULES) or _of_device(base) for base in kind.__mro__)
@@ -105,7 +105,7 @@ def fields_of(value: Any, weights: bool = True) -> dict[Any, Any]:
     found = getattr(value, "__dict__", {})
     if not is_module(value):
         return found | {name: getattr(value, name) for name in _slots(kind) if hasattr(value, name)}
-    internal = _module_internals()
+    internal = module_internals()
     plain = {name: item for name, item in found.items() if name not in internal}
     if weights:
         return {**plain, "training": value.training, **value._parameters, **value._buffers, **value._modules}
@@ -128,7 +128,7 @@ def _slots(kind: type) -> list[str]:
 
 
 @cache
-def _module_internals() -> frozenset[str]:
+def module_internals() -> frozenset[str]:
     return frozenset(vars(sys.modules["torch"].nn.Module())) | {"_compiled_call_impl"}
 
 

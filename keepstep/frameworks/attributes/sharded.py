@@ -46,6 +46,9 @@ class _Model(Fields):
     def fields(self) -> dict[Any, Any]:
         return {key: watch.value for key, watch in self.watches.items()}
 
+    def may_restore(self, key: Any) -> bool:
+        return key in self.watches
+
 
 class _Shards(Watch):
     """This rank's pieces of the weights. All are saved once a sample of any has changed."""

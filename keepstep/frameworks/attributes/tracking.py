@@ -14,17 +14,33 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
-from keepstep.frameworks.attributes.kinds import KERAS, TRAINERS, assigned_by, has_state_dict, is_module, is_tool, package_of, set_field
-from keepstep.frameworks.attributes.values import Known, Loader, Node, Saver, Unsaved
+from keepstep.frameworks.attributes.allowlist import Allowlist
+from keepstep.frameworks.attributes.kinds import (
+    FUNCTIONS,
+    KERAS,
+    TRAINERS,
+    assigned_by,
+    has_state_dict,
+    is_module,
+    is_tool,
+    package_of,
+    set_field,
+)
+from keepstep.frameworks.attributes.values import LOAD_ERRORS, Known, Loader, Node, NotAllowed, Saver, Unsaved
 from keepstep.frameworks.attributes.watches import Fields, Watch, Watcher
-from keepstep.frameworks.model_files import GONE, SUFFIXES, Move, copy, location
+from keepstep.frameworks.model_files import SOURCES, SUFFIXES, Move, copy_named_file, describe_loss, location
+from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.reasons import EventReason
 from keepstep.snapshot.elastic import same
-from keepstep.snapshot.tree import SCALARS
+from keepstep.snapshot.tree import SCALARS, StateError
 
 UNSAVED = (
     "The attribute {path} holds {what}, which cannot be saved, so it starts over after a restart. Use numbers, strings, arrays and "
     "containers. Or create an object with state_dict and load_state_dict before training begins"
+)
+NOT_ALLOWED = (
+    "The attribute {path} holds {what}, which a checkpoint may not put there, so it starts over after a restart. "
+    "Create it before training begins, or keep a number or a string in another attribute and derive it from that"
 )
 UNRESTORED = "The saved value of {path} does not fit your script ({error}), so it starts over. Create this attribute before training begins"
 OWN_STATE = "state_dict()"  # key beside the attributes
@@ -54,12 +70,13 @@ class Attributes:
     def __init__(self, owners: Mapping[str, Any], parts: Mapping[str, Any], warn: Callable[[EventReason, str, str], None]) -> None:
         self.attribute_owners, self._warn = dict(owners), warn
         self._known = Known({**parts, **owners})
-        self._packages = {package_of(type(owner)) for owner in owners.values()} - TRAINERS - KERAS - {"torch"}
+        self._allowlist = Allowlist({package_of(type(owner)) for owner in owners.values()} - TRAINERS - KERAS - {"torch", "keepstep"})
         self._owners: dict[str, Fields] = {}
-        watcher = Watcher(self._known, self._packages)
+        watcher = Watcher(self._known, self._allowlist)
         for name, owner in owners.items():
             for key, each, managed in _holders(name, owner):
                 self._owners[key] = Fields(each, watcher, 0, weights=False, skipped=_skipped(each) | managed)
+                self._owners[key].locked = _keras_paths(each)
         self._files = {path for name in owners.keys() & self._owners.keys() for path in _constant_files(self._owners[name])}
         stateful = {name: owner for name, owner in owners.items() if has_state_dict(owner)}
         self._with_state = {name for name, owner in stateful.items() if package_of(type(owner).state_dict) not in TRAINERS}
@@ -79,7 +96,7 @@ class Attributes:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the attributes that changed since training began, by owner. Warn about those that cannot be saved."""
-        saver, state = Saver(self._known, self._packages), {}
+        saver, state = Saver(self._known, self._allowlist), {}
         for name, owner in self._owners.items():
             unsaved: dict[str, Any] = {}
             changes = self._changes(owner, name, saver, unsaved)
@@ -106,12 +123,17 @@ class Attributes:
                 seen = len(saver.seen)
                 try:
                     if node := self._change(watch, now[key], f"{path}.{key}", saver, unsaved):
+                        if not parent.may_restore(key):
+                            raise NotAllowed(now[key])
                         found[key] = node
                 except Exception as error:  # the script's objects can be anything, and must not end training
                     while len(saver.seen) > seen:  # nothing may refer to the parts of this value
                         saver.seen.popitem()
                     found[key] = {"lost": True}
-                    if not _only_tools(now[key]):
+                    if isinstance(error, NotAllowed):
+                        text = NOT_ALLOWED.format(path=f"{path}.{key}", what=_describe(error.value))
+                        self._warn(EventReason.STATE_NOT_SAVED, f"{path}.{key}", text)
+                    elif not _only_tools(now[key]):
                         unsaved[f"{path}.{key}"] = error.value if isinstance(error, Unsaved) else now[key]
         return found
 
@@ -135,16 +157,19 @@ class Attributes:
         files = state.get(FILES, {"location": location(), "changed": {}})
         move = Move(files["location"])
         for path, changed in files["changed"].items():
+            if not path.endswith(SUFFIXES):  # it could replace the job's code
+                raise StateError(f"restore: the checkpoint names {path!r} as a model file, so KeepStep did not write it. Use another one")
             # Within a job, the steps that are about to be repeated may have replaced the file.
-            if not copy(path, move.relocated(path), replace=changed) and (move or not changed):
-                self._warn(EventReason.STATE_NOT_SAVED, path, GONE.format(path=path))
-        loader = Loader(self._known, move)
+            if not copy_named_file(path, move.relocated(path), replace=changed) and (move or not changed):
+                self._warn(EventReason.STATE_NOT_SAVED, path, describe_loss(path))
+        loader = Loader(self._known, self._allowlist, move)
         for name, owner in self._owners.items():
             changes = dict(state.get(name, {}))
             own_state = changes.pop(OWN_STATE, None)
-            if own_state is not None and name in self._asked:
-                owner.value.load_state_dict(own_state)
-            self._restore(owner, changes, name, loader, resets=name not in self._with_state)
+            with restrict_pickle(SOURCES.is_imported):  # with Keras, this runs after ``run.restore``
+                if own_state is not None and name in self._asked:
+                    owner.value.load_state_dict(own_state)
+                self._restore(owner, changes, name, loader, resets=name not in self._with_state)
 
     def _restore(self, parent: Fields, changes: dict[Any, Node], path: str, loader: Loader, resets: bool) -> None:
         """``resets``: undo what hooks that ran again have done to numbers that training had left alone."""
@@ -156,6 +181,8 @@ class Attributes:
             if "lost" in node or (not_set_up and node.get("value") is True and _SETUP_FLAG.search(str(key))):
                 continue
             try:
+                if node and not parent.may_restore(key):
+                    raise LookupError(f"KeepStep does not set {key}")
                 if "deleted" in node:
                     if key in now:
                         delattr(parent.value, key)
@@ -165,7 +192,7 @@ class Attributes:
                         set_field(parent.value, key, value)
                 elif resets and watch and key in now and now[key] is not watch.value and {type(now[key]), type(watch.value)} <= SCALARS:
                     set_field(parent.value, key, watch.value)
-            except (LookupError, AttributeError, TypeError, ValueError, RuntimeError) as error:
+            except LOAD_ERRORS as error:
                 self._warn(EventReason.STATE_NOT_SAVED, inner, UNRESTORED.format(path=inner, error=error))
 
     def _restored(self, watch: Watch | None, node: Node, path: str, loader: Loader, resets: bool) -> Any:
@@ -203,6 +230,12 @@ def _skipped(owner: Any) -> frozenset[str]:
     return assigned_by(TRAINERS, owner) - {"_hparams"} | {"_last_val_time"}  # Lightning's loops set the last one
 
 
+def _keras_paths(owner: Any) -> frozenset[str]:
+    """Return the attributes that may tell one of Keras's callbacks where to write or delete. Of its strings, it changes only ``mode``."""
+    names = assigned_by(KERAS, owner) - {"mode"}
+    return frozenset(name for name in names if isinstance(vars(owner).get(name), str | os.PathLike))
+
+
 def _constant_files(owner: Fields) -> Iterator[str]:
     """Yield the names of model files in the attributes and in the code of an owner, as in ``torch.save(state, "best.pt")``."""
     own = (base for base in type(owner.value).__mro__ if package_of(base) not in (*TRAINERS, *KERAS, "torch"))
@@ -227,6 +260,8 @@ def _size(node: Any) -> int:
 
 
 def _describe(value: Any) -> str:
-    if inspect.isfunction(value):
+    if inspect.isfunction(value) and "<" in value.__qualname__:
         return f"the local function {value.__qualname__}"
+    if isinstance(value, FUNCTIONS):
+        return f"{value.__module__}.{value.__qualname__}"
     return f"an object of type {type(value).__qualname__}"

@@ -1,7 +1,7 @@
 """Converts the value of an attribute to a state tree, and back. Each node is ``{kind: body}``.
 
-Nothing is pickled. Classes and functions are saved by name, and must be imported when they are restored. An object that is saved
-elsewhere, such as the model or one of its weights, becomes a reference.
+Nothing is pickled. Classes and functions are saved by name, if the ``allowlist`` has them, and must be imported when they are restored. An
+object that is saved elsewhere, such as the model or one of its weights, becomes a reference.
 """
 
 from __future__ import annotations
@@ -10,26 +10,36 @@ import copy
 import inspect
 import sys
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from enum import Enum
 from pathlib import PosixPath
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 
 from keepstep.accelerators.torch_build import accelerator_type
+from keepstep.frameworks.attributes.allowlist import (
+    AVERAGING,
+    AVERAGING_RULES,
+    BIT_GENERATORS,
+    GENERATORS,
+    Allowlist,
+    find_object,
+    is_listed,
+    may_set,
+)
 from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, fields_of, is_helper, is_module, set_field
 from keepstep.frameworks.model_files import SUFFIXES, Move
-from keepstep.frameworks.plain import is_generator, load_into, state_of
+from keepstep.frameworks.plain import load_into, state_of
 from keepstep.snapshot.elastic import copied
 from keepstep.snapshot.tree import SCALARS, StateError, is_array, is_torch, spec_of
 
 Node = dict[str, Any]
 MAX_DEPTH = 16  # of values inside each other; each takes up to three of a snapshot's levels
 STACKED = 16  # a longer list of single values is saved as one array
-_AVERAGING = "torch.optim.swa_utils"
-_GENERATORS = ("random.", "numpy.random.", "torch._C.")  # modules
+LOAD_ERRORS = (LookupError, AttributeError, TypeError, ValueError, ArithmeticError, RuntimeError)  # for a node that does not fit
 # Type -> (how to save it, how to rebuild it).
 _SIMPLE: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     PosixPath: (str, PosixPath),
@@ -48,6 +58,10 @@ class Unsaved(Exception):
         self.value = value
 
 
+class NotAllowed(Unsaved):
+    """A restore would refuse ``value``: see ``allowlist``."""
+
+
 class Known:
     """The objects that are saved elsewhere, by name. Those inside torch modules are included."""
 
@@ -60,7 +74,7 @@ class Known:
                     self.objects |= {key: module} | {f"{key}.{k}": weight for k, weight in weights.items() if weight is not None}
         self._names = {id(value): name for name, value in self.objects.items() if type(value) not in SCALARS}
         self._views = {place: name for name, value in self.objects.items() if (place := _place(value))}
-        self._modules = {name: value for name, value in self.objects.items() if is_module(value)}
+        self.modules = {name: value for name, value in self.objects.items() if is_module(value)}
 
     def reference(self, value: Any) -> Node | None:
         """Return a node if the value is one of the objects, or shares the memory of a weight as the entries of a ``state_dict`` do."""
@@ -71,7 +85,7 @@ class Known:
 
     def original_of(self, module: Any) -> str | None:
         """Return the name of a module of which this one may be a deep copy."""
-        alike = (name for name, other in self._modules.items() if type(other) is type(module) and _form(other) == _form(module))
+        alike = (name for name, other in self.modules.items() if type(other) is type(module) and _form(other) == _form(module))
         return next(alike, None)
 
 
@@ -89,8 +103,9 @@ def _form(module: Any) -> list[Any]:
 class Saver:
     """Saves the values of one snapshot. ``seen`` has (path, object) by id, so that two attributes keep sharing an object."""
 
-    def __init__(self, known: Known, packages: Collection[str]) -> None:
-        self._known, self._packages = known, packages
+    def __init__(self, known: Known, allowlist: Allowlist) -> None:
+        self._known = known
+        self._allowlist = allowlist
         self.seen: dict[int, tuple[str, Any]] = {}
         self.files: set[str] = set()  # the values that may name a model file
 
@@ -112,18 +127,20 @@ class Saver:
         if kind in _SIMPLE:
             return {kind.__name__: _SIMPLE[kind][0](value)}
         if isinstance(value, Enum):
+            if not self._allowlist.may_refer_to(value):
+                raise NotAllowed(value)
             return {"named": [kind.__module__, f"{_name(kind)[1]}.{value.name}"]}
         if kind.__module__ == "torch" and kind.__name__ in ("dtype", "device"):
             return {"named": str(value).split(".")} if kind.__name__ == "dtype" else {"device": value.type}
         if isinstance(value, FUNCTIONS):
-            return _function(value)
+            return self._function(value)
         if isinstance(value, CONTAINERS):
             return self._container(value, path, depth + 1)
-        if is_generator(value) and not is_module(value) and f"{kind.__module__}.".startswith(_GENERATORS):
+        if is_listed(kind, GENERATORS):
             made_of = _name(type(value.bit_generator)) if hasattr(value, "bit_generator") else None
             device = [value.device.type] if hasattr(value, "device") else []
             return {"generator": [_name(kind), made_of, state_of(value), *device]}
-        if not is_helper(value, self._packages):
+        if not is_helper(value, self._allowlist.packages):
             raise Unsaved(value)
         return self._object(value, path, depth + 1, in_copy)
 
@@ -144,7 +161,7 @@ class Saver:
 
     def _container(self, value: Any, path: str, depth: int) -> Node:
         option = value.maxlen if isinstance(value, deque) else value.default_factory if isinstance(value, defaultdict) else None
-        return {"container": self.items(value, path, depth) | {"class": _name(type(value)), "option": self.save(option, path, depth)}}
+        return {"container": self.items(value, path, depth) | {"class": self._class_name(value), "option": self.save(option, path, depth)}}
 
     def _object(self, value: Any, path: str, depth: int, in_copy: bool) -> Node:
         """Save an object by its fields. The copy of a known module needs only its weights and numbers: the original has the rest."""
@@ -153,15 +170,32 @@ class Saver:
         fields, in_copy = fields_of(value), in_copy or original is not None
         if in_copy:
             fields = {key: item for key, item in fields.items() if type(item) in SCALARS or is_torch(item) or is_module(item)}
+        if not all(may_set(value, key) for key in fields):
+            raise NotAllowed(value)
         body: Node = {
             "fields": {key: self.save(item, f"{path}.{key}", depth, in_copy) for key, item in fields.items()},
             "original": original,
         }
         if not in_copy:
-            body["class"] = _name(type(value))
+            body["class"] = self._class_name(value)
         if is_module(value) and not in_copy:
             body["buffers"] = {key: key not in value._non_persistent_buffers_set for key in value._buffers}
         return {"object": body}
+
+    def _class_name(self, value: Any) -> list[str]:
+        name = _name(type(value))
+        if not self._allowlist.may_build(type(value)):
+            raise NotAllowed(value)
+        return name
+
+    def _function(self, value: Any) -> Node:
+        maker, local, _ = value.__qualname__.partition(".<locals>")
+        if local and value.__module__ == AVERAGING:  # the rule of an AveragedModel
+            return {"made": [[value.__module__, maker], dict(inspect.getclosurevars(inspect.unwrap(value)).nonlocals)]}
+        name = _name(value)
+        if not self._allowlist.may_refer_to(value):
+            raise NotAllowed(value)
+        return {"named": name}
 
 
 def _array(value: Any) -> Node:
@@ -177,40 +211,26 @@ def _array(value: Any) -> Node:
     return {"tensor": [value.detach(), value.device.type, is_parameter, value.requires_grad and value.is_leaf]}
 
 
-def _function(value: Any) -> Node:
-    maker, local, _ = value.__qualname__.partition(".<locals>")
-    if local and value.__module__ == _AVERAGING:  # the rule of an AveragedModel
-        return {"made": [[value.__module__, maker], dict(inspect.getclosurevars(inspect.unwrap(value)).nonlocals)]}
-    return {"named": _name(value)}
-
-
 def _name(value: Any) -> list[str]:
     name = [value.__module__, value.__qualname__]
     try:
-        if isinstance(value, type) if "<locals>" in name[1] else find(name) is value:
+        if isinstance(value, type) if "<locals>" in name[1] else find_object(name) is value:
             return name
-    except (KeyError, AttributeError):
+    except LookupError:
         pass
     raise Unsaved(value)
 
 
-def find(name: list[str]) -> Any:
-    """Return the object with this [module, qualified name], without importing anything. Raises LookupError or AttributeError."""
-    if "<locals>" in name[1]:
-        return [kind for kind in _subclasses(object) if [kind.__module__, kind.__qualname__] == name][-1]
-    found = sys.modules[name[0]]
-    for part in name[1].split("."):
-        found = getattr(found, part)
+def _find_allowed(name: list[str], is_allowed: Callable[[Any], bool]) -> Any:
+    """Return the object that saved state names. Raises LookupError."""
+    found = find_object(name)
+    if not is_allowed(found):
+        raise LookupError(f"KeepStep does not restore {'.'.join(name)}")
     return found
 
 
-def _maker(name: list[str]) -> Any:
-    """Return a function or class that a restore calls. A checkpoint may come from anyone, so it must not name just any."""
-    found = find(name)
-    is_generator_class = isinstance(found, type) and f"{found.__module__}.".startswith(_GENERATORS)
-    if not (is_generator_class or (found.__module__ == _AVERAGING and found.__name__.endswith("_avg_fn"))):
-        raise LookupError(f"KeepStep does not call {'.'.join(name)}")
-    return found
+def _find_listed(name: list[str], listed: dict[str, str]) -> Any:
+    return _find_allowed(name, lambda found: is_listed(found, listed))
 
 
 def _device(kind: str) -> Any:
@@ -222,22 +242,17 @@ def _device(kind: str) -> Any:
     return torch.device(accelerator, torch.accelerator.current_device_index())
 
 
-def _subclasses(kind: type) -> Iterator[type]:
-    subclasses: list[type] = type.__subclasses__(kind)
-    for subclass in subclasses:
-        yield subclass
-        yield from _subclasses(subclass)
-
-
 class Loader:
     """Rebuilds the values of one snapshot, in the order in which they were saved. ``seen`` has the objects by path."""
 
-    def __init__(self, known: Known, move: Move) -> None:
-        self._known, self._move = known, move
+    def __init__(self, known: Known, allowlist: Allowlist, move: Move) -> None:
+        self._known = known
+        self._allowlist = allowlist
+        self._move = move
         self.seen: dict[str, Any] = {}
 
     def load(self, node: Node, path: str, inside_copy: Any = None) -> Any:
-        """Return a new value. Raises LookupError or AttributeError if the script no longer has what the node names."""
+        """Return a new value. Raises one of LOAD_ERRORS if the node is invalid, or names what the script lacks or does not allow."""
         ((kind, body),) = node.items()
         match kind:
             case "value":
@@ -251,9 +266,9 @@ class Loader:
             case "again":
                 return self.seen[body]
             case "named":
-                return find(body)
+                return _find_allowed(body, self._allowlist.may_refer_to)
             case "made":
-                return _maker(body[0])(**body[1])
+                return _find_listed(body[0], AVERAGING_RULES)(**body[1])
             case "device":
                 return _device(body)
             case "tensor":
@@ -261,7 +276,8 @@ class Loader:
                 tensor = tensor.to(tensor.device if tensor.device.type == device else _device(device), copy=True)
                 return sys.modules["torch"].nn.Parameter(tensor, trains) if is_parameter else tensor.requires_grad_(trains)
             case "generator":
-                return load_into(_maker(body[0])(*([_maker(body[1])()] if body[1] else map(_device, body[3:]))), body[2])
+                arguments = [_find_listed(body[1], BIT_GENERATORS)()] if body[1] else map(_device, body[3:])
+                return load_into(_find_listed(body[0], GENERATORS)(*arguments), body[2])
             case "container":
                 return self._container(body, path)
             case "object":
@@ -273,37 +289,54 @@ class Loader:
         if "pairs" in node:
             return list(zip(self.items(node["pairs"][0], f"{path}#"), self.items(node["pairs"][1], path), strict=True))
         if "stack" in node:
-            return list(map(copied, self.load(node["stack"], path)))
+            stack = self.load(node["stack"], path)
+            if stack.ndim != 1:  # an empty array may have any number of rows
+                raise ValueError("a list of numbers has another shape")
+            return list(map(copied, stack))
         if "values" in node:
             return [self._move.relocated(item) if type(item) is str else item for item in node["values"]]
         return [self.load(item, f"{path}.{i}") for i, item in enumerate(node["nodes"])]
 
     def _container(self, body: Node, path: str) -> Any:
-        kind, items, option = find(body["class"]), self.items(body, path), self.load(body["option"], path)
-        if not issubclass(kind, CONTAINERS):
+        kind = _find_allowed(body["class"], self._allowlist.may_build)
+        base: Any = next((base for base in CONTAINERS if issubclass(kind, base)), None)
+        if base is None:
             raise LookupError(f"{kind} is not a container")
-        if issubclass(kind, tuple | frozenset):
-            return kind(*items) if hasattr(kind, "_fields") else kind(items)
-        return fill(deque(maxlen=option) if kind is deque else defaultdict(option) if kind is defaultdict else kind.__new__(kind), items)
+        items = self.items(body, path)
+        option = self.load(body["option"], path)
+        if base is tuple and hasattr(kind, "_fields"):
+            if len(items) != len(kind._fields):
+                raise ValueError(f"{kind.__name__} had other fields")
+            return tuple.__new__(kind, items)
+        if base in (tuple, frozenset):
+            return kind(items)
+        return fill(deque(maxlen=option) if kind is deque else defaultdict(option) if kind is defaultdict else base.__new__(kind), items)
 
     def _object(self, body: Node, path: str, made: Any) -> Any:
+        """``made``: what the copy of a module has in this place."""
         if body["original"] is not None:
-            made = copy.deepcopy(self._known.objects[body["original"]])
+            made = copy.deepcopy(self._known.modules[body["original"]])
         elif "class" in body:
-            kind = find(body["class"])
-            made = kind.__new__(kind)
-        if "buffers" in body:
+            kind = _find_allowed(body["class"], self._allowlist.may_build)
+            made = SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)
+        elif not is_module(made):
+            raise LookupError("it has another type")
+        if "class" in body and is_module(made):
             sys.modules["torch"].nn.Module.__init__(made)
             for key, persistent in body["buffers"].items():
                 made.register_buffer(key, None, persistent)
         self.seen[path], present = made, fields_of(made)
         for key, node in body["fields"].items():
+            if not may_set(made, key):
+                raise LookupError(f"KeepStep does not set {key}")
             set_field(made, key, self.load(node, f"{path}.{key}", present.get(key)))
         return made
 
 
 def fill(container: Any, items: list[Any]) -> Any:
     """Replace the contents of a container with the result of ``Loader.items``, and return it."""
+    if not isinstance(container, list | dict | set | deque):
+        raise TypeError("it has another type")
     container.clear()
     if isinstance(container, dict):
         for key, item in items:

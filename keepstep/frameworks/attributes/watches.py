@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
 from operator import is_
@@ -16,7 +17,8 @@ import numpy as np
 import xxhash
 
 from keepstep.frameworks.arrays import is_a
-from keepstep.frameworks.attributes.kinds import CONTAINERS, fields_of, has_state_dict, is_helper, is_module, is_tool
+from keepstep.frameworks.attributes.allowlist import Allowlist, may_set
+from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, fields_of, has_state_dict, is_helper, is_module, is_tool
 from keepstep.frameworks.attributes.values import MAX_DEPTH, Known, Loader, Node, Saver, Unsaved, fill
 from keepstep.frameworks.in_place import write
 from keepstep.frameworks.plain import is_generator, load_into, state_of
@@ -183,11 +185,21 @@ class Fields(Watch):
     def __init__(self, value: Any, watcher: Watcher, depth: int, weights: bool = True, skipped: Collection[str] = ()) -> None:
         super().__init__(value)
         self._weights, self._skipped = weights, skipped
+        self.locked: Collection[str] = ()  # fields that keep the script's value
+        watcher.allowlist.add_type(type(value))
         self.watches = {key: watcher.watch(item, depth + 1) for key, item in self.fields().items()}
 
     def fields(self) -> dict[Any, Any]:
         found = fields_of(self.value, self._weights)
         return {key: item for key, item in found.items() if key not in self._skipped} if self._skipped else found
+
+    def may_restore(self, key: Any) -> bool:
+        """Whether saved state may change this field."""
+        if key in self.locked or key in self._skipped:
+            return False
+        if key in self.watches:
+            return True
+        return may_set(self.value, key) and not (is_module(self.value) and not self._weights and key in self.value._modules)
 
     @property
     def by_field(self) -> bool:
@@ -208,13 +220,16 @@ class Fields(Watch):
 
 
 class Watcher:
-    """Creates watches. An object that several attributes hold is watched at the first of them."""
+    """Creates watches. An object that several attributes hold is watched at the first of them. It fills ``allowlist``."""
 
-    def __init__(self, known: Known, packages: Collection[str]) -> None:
-        self.known, self._packages = known, packages
+    def __init__(self, known: Known, allowlist: Allowlist) -> None:
+        self.known = known
+        self.allowlist = allowlist
         self.watched: set[int] = set()
 
     def watch(self, value: Any, depth: int = 0) -> Watch:
+        if isinstance(value, FUNCTIONS):
+            self.allowlist.add_callable(value)
         if type(value) in SCALARS or depth > MAX_DEPTH or id(value) in self.watched or self.known.reference(value) or is_tool(value):
             return Watch(value)
         self.watched.add(id(value))
@@ -231,12 +246,16 @@ class Watcher:
         if variables_of(value) is not None:
             return _Variables(value)
         if has_state_dict(value) or (not is_module(value) and is_generator(value)):
+            self.allowlist.add_type(type(value))
             return _Stateful(value)
-        if is_helper(value, self._packages):
+        if is_helper(value, self.allowlist.packages):
             return Fields(value, self, depth)
         return Opaque(value) if isinstance(value, Iterator) else Watch(value)
 
     def _container(self, value: Any, depth: int) -> Watch:
+        self.allowlist.add_type(type(value))
+        if isinstance(value, defaultdict) and isinstance(value.default_factory, FUNCTIONS):
+            self.allowlist.add_callable(value.default_factory)
         items = value.values() if isinstance(value, dict) else value
         first = next(iter(items), None)
         short = len(value) <= (WATCHED_ARRAYS if is_array(first, type(first)) else WATCHED_ITEMS)

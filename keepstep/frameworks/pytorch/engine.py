@@ -174,8 +174,8 @@ class Engine:
                 base.state[param] = {key: _beside(param, value) for key, value in entry.items()}
             for group, values in zip(base.param_groups, groups, strict=True):
                 group.update(values)
-        self._scale().update(state["scale"])
-        vars(self._engine).update(state["counters"])
+        self._scale().update({name: value for name, value in state["scale"].items() if name in SCALE})
+        vars(self._engine).update({name: value for name, value in state["counters"].items() if name in COUNTERS})
         for name, helper in self._helpers().items():
             helper.load_state_dict(state[name])
 

@@ -19,7 +19,7 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 from torch.nn.parameter import is_lazy
 
-from keepstep.frameworks.pytorch.subclasses import PLAIN, assembled, taken_apart
+from keepstep.frameworks.pytorch.subclasses import PLAIN, allow_settings, assembled, taken_apart
 from keepstep.snapshot.saved_arrays import Reads, SavedArray, loaded
 from keepstep.snapshot.shards import SCATTERED, SHARDED, Box, is_sharded, is_subclass, read_box, sharded, whole
 from keepstep.snapshot.tree import Packed, StateError
@@ -167,6 +167,8 @@ def laid_out_like(param: torch.Tensor, value: Any) -> Any:
 
 
 def _converted(node: dict[str, Any], live: Any, device: torch.device) -> Any:
+    if is_subclass(node):
+        allow_settings(live)
     shape = torch.Size(node["shape"] if is_subclass(node) else node[SHARDED])
     if not isinstance(live, DTensor):
         return _local(node, whole(shape), (), device) if is_subclass(node) else _assembled(node, whole(shape), torch.device("cpu"))

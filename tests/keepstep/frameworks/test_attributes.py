@@ -7,7 +7,9 @@ import enum
 import itertools
 import logging
 import operator
+import os
 import sys
+import tarfile
 from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -213,8 +215,90 @@ def test_a_checkpoint_cannot_name_a_function_to_call(kind: str, tmp_path: Path) 
     said: list[str] = []
     nodes = {"made": [["os", "mkdir"], {"path": str(tmp_path / "proof")}], "generator": [["os", "getcwd"], None, {}]}
     Attributes({"owner": nn.Module()}, {}, lambda *words: said.append(words[2])).load_state_dict({"owner": {"rule": {kind: nodes[kind]}}})
-    assert "KeepStep does not call os." in said[0]
+    assert "KeepStep does not restore os." in said[0]
     assert not (tmp_path / "proof").exists()
+
+
+def forged_object(module: str, name: str, **fields: Any) -> dict[str, Any]:
+    return {"object": {"class": [module, name], "original": None, "fields": fields}}
+
+
+def test_a_checkpoint_cannot_build_an_object_that_runs_a_command(tmp_path: Path) -> None:
+    shell = forged_object("types", "SimpleNamespace", write={"named": ["os", "system"]})
+    values = {"closed": False, "mode": "w", "comptype": "tar", "_extfileobj": True, "buf": f"touch {tmp_path}/proof".encode()}
+    stream = forged_object(tarfile.__name__, "_Stream", fileobj=shell, **{name: {"value": value} for name, value in values.items()})
+    tracked = Tracked(callback := Callback())
+    tracked.attributes.load_state_dict({"Callback": {"stream": stream}})
+    vars(callback).clear()  # a stream writes its buffer when it is deleted
+    assert not (tmp_path / "proof").exists()
+    assert "tarfile._Stream" in tracked.warnings["Callback.stream"]
+
+
+def halve(value: float) -> float:
+    return value / 2
+
+
+class Window:
+    def __init__(self, size: int) -> None:
+        self.size = size
+
+
+class Scheduled(nn.Module):
+    """Creates its helpers during training."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layer = nn.Identity()
+        self.rule: Any = None
+
+    def advance(self) -> None:
+        self.rule = [halve, nn.functional.relu, Window(3), defaultdict(Meter)]
+
+    def upload(self) -> None:
+        os.system("true")
+
+
+@pytest.mark.parametrize(
+    ("name", "node"),
+    [
+        ("rule", {"named": ["os", "system"]}),
+        ("rule", {"named": ["builtins", "eval"]}),
+        ("rule", {"named": ["os", "environ"]}),
+        ("rule", {"named": [__name__, "network"]}),
+        ("rule", {"named": [__name__, "halve.__globals__"]}),
+        ("rule", {"container": {"class": ["collections", "defaultdict"], "values": [], "option": {"named": ["os", "abort"]}}}),
+        ("rule", forged_object(__name__, "Tracked")),
+        ("rule", forged_object("logging", "FileHandler")),
+        ("rule", forged_object(__name__, "Window", __dict__={"value": {}})),
+        ("rule", {"generator": [["numpy.random", "RandomState"], None, ("MT19937", np.ones(624, np.uint32), 1 << 30, 0, 0.0)]}),
+        ("advance", {"named": [__name__, "halve"]}),
+        ("__class__", {"named": [__name__, "Window"]}),
+        ("_forward_hooks", {"value": {}}),
+        ("layer", {"value": None}),
+    ],
+)
+def test_a_checkpoint_gets_only_what_the_script_could_put_there(name: str, node: dict[str, Any]) -> None:
+    tracked = Tracked(owner := Scheduled())
+    before = repr(vars(owner))
+    tracked.attributes.load_state_dict({"Scheduled": {name: node}})
+    assert list(tracked.warnings) == [f"Scheduled.{name}"]
+    assert repr(vars(owner)) == before
+
+
+def test_the_classes_and_functions_that_an_owner_uses_come_back() -> None:
+    tracked = Tracked(before := Scheduled())
+    before.advance()
+    Tracked(after := Scheduled()).attributes.load_state_dict(tracked.snapshot())
+    own, activation, window, meters = after.rule
+    assert (own, activation, window.size, meters["new"]) == (halve, nn.functional.relu, 3, Meter())
+
+
+@pytest.mark.parametrize(("value", "words"), [(os.system, "posix.system"), ([Window(1)], "type Window")])
+def test_what_a_restore_would_refuse_is_named_when_it_is_saved(value: Any, words: str) -> None:
+    tracked = Tracked(callback := Callback(rule=None))
+    callback.rule = value
+    tracked.snapshot()
+    assert words in tracked.warnings["Callback.rule"]
 
 
 def test_a_retry_gets_copies_of_the_model_files_that_attributes_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,13 +29,14 @@ class Script:
     out: Path
     job: str = ""
     framework: str = "pytorch"
+    source_folders: list[str] | None = None
 
     def run(self, args: str, ranks: int = 1, after: int = 0, code: int = 0, in_job: bool = True) -> list[dict[str, str]]:
         """Run from the snapshot of step ``after``, or from scratch."""
         for folder in () if after else (self.shm,) if "keep_files" in args else (self.shm, self.out):
             shutil.rmtree(folder)
             folder.mkdir()
-        restore = {"step": after, "source": "memory", "staged": None} if after else None
+        restore = {"step": after, "source": "memory", "staged": None, "source_folders": self.source_folders} if after else None
         variables = {"OUT": str(self.out), "TORCHELASTIC_RUN_ID": self.job or "test", "KEEPSTEP_FRAMEWORK": self.framework}
         variables |= {"KEEPSTEP_JOB_ID": self.job, "KEEPSTEP_CHECKPOINT_DIR": str(self.out)} if self.job else {}
         return self.launcher.run(self.shm if in_job else None, ranks, f"train_trainers.py {args}", [code] * ranks, restore, **variables)
@@ -138,6 +139,24 @@ def test_a_retry_exports_the_best_model_and_leaves_the_earlier_job_alone(
     shutil.rmtree(script.out)
     assert results(retry.run(args, after=9)) == results(straight)
     assert not script.warnings()
+
+
+@both
+@pytest.mark.parametrize("start_from", ["job", "path"])
+def test_a_best_model_comes_only_from_the_job_in_start_from(
+    script: Script, library: str, start_from: str, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    args = f"{library} exports worsens"
+    replace(script, job="first").run(f"{args} kill:10", code=-9)
+    before = files(script.out)
+    second = replace(script, job="second", out=tmp_path_factory.mktemp("second"))
+    if start_from == "job":
+        replace(second, source_folders=[str(script.out)]).run(args, after=10)
+        assert not script.warnings()
+    else:
+        replace(second, source_folders=[]).run(args, after=10, code=1)  # it has no best model to export
+        assert "copies files only from the folder of the job in start_from.job" in script.warnings()
+    assert files(script.out) == before
 
 
 @both

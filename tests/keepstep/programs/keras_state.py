@@ -13,6 +13,7 @@ import tensorflow as tf
 import tf_keras
 
 from keepstep.data import Batches
+from keepstep.frameworks.attributes.tracking import Attributes
 from keepstep.frameworks.tensorflow.adapter import TensorFlow
 from keepstep.frameworks.tensorflow.keras_variables import spread
 from keepstep.keras import KeepStep
@@ -47,6 +48,13 @@ def start(package, step=0, every="1"):
 
 def warnings():
     return " ".join(text for _, _, text in notes(Path.cwd(), ()).values())
+
+
+def test_a_checkpoint_cannot_choose_where_a_callback_writes() -> None:
+    callback, warned = keras.callbacks.ModelCheckpoint("best.keras"), []
+    attributes = Attributes({"saver": callback}, {}, lambda _, path, text: warned.append(path))
+    attributes.load_state_dict({"saver": {"filepath": {"value": "/elsewhere.keras"}, "best": {"value": 0.5}}})
+    assert (callback.filepath, callback.best, warned) == ("best.keras", 0.5, ["saver.filepath"])
 
 
 def test_a_module_saves_the_keras_objects_in_it(monkeypatch):

@@ -18,6 +18,7 @@ from tests.workers.make import GENERATION, NOTHING, order, spec
 from workers.agent.network_interface import interface_of
 from workers.agent.rank_environment import launcher_environment, rank_environment
 from workers.contract.agent_messages import RestoreOrder
+from workers.contract.messages import Origin
 
 TORCHRUN = {
     "RANK": "3",
@@ -45,6 +46,23 @@ def of_rank(
 
 def of_launcher(base: dict[str, str] | None = None, interface: str | None = None, **changes: Any) -> dict[str, str]:
     return launcher_environment(base or {}, spec(**changes), "job-x.1.1", interface, "/tmp/x")
+
+
+@pytest.mark.parametrize(
+    ("origin_job", "parent_url", "step", "expected"),
+    [
+        pytest.param("", None, 30, [], id="start_from.path"),
+        pytest.param("", "/jobs/job-a", 30, [], id="its retry"),
+        pytest.param("", None, 31, None, id="its own later state"),
+        pytest.param("job-a", None, 30, ["/jobs/job-a/work", "/jobs/job-a/saved"], id="start_from.job"),
+        pytest.param("job-a", "/jobs/job-a", 30, None, id="retry"),
+    ],
+)
+def test_which_files_restored_state_may_name(origin_job: str, parent_url: str | None, step: int, expected: list[str] | None) -> None:
+    origin = Origin(origin_job, "/jobs/job-a/checkpoints/step-30", 30)
+    restore = read_environment(of_rank(restore=RestoreOrder(Source.MEMORY, step), origin=origin, parent_url=parent_url)).restore
+    assert restore is not None
+    assert restore.source_folders == expected
 
 
 def test_pytorch_gets_what_torchrun_gives() -> None:
@@ -147,11 +165,15 @@ def test_devices_of_mirrored() -> None:
     ("restore", "staged", "expected"),
     [
         (NOTHING, None, None),
-        (RestoreOrder(Source.MEMORY, 40), None, {"step": 40, "source": "memory", "staged": None, "world_size": None}),
+        (
+            RestoreOrder(Source.MEMORY, 40),
+            None,
+            {"step": 40, "source": "memory", "staged": None, "world_size": None, "source_folders": None},
+        ),
         (
             RestoreOrder(Source.STORAGE, 30, "/c/30"),
             "staged-30",
-            {"step": 30, "source": "storage", "staged": "staged-30", "world_size": None},
+            {"step": 30, "source": "storage", "staged": "staged-30", "world_size": None, "source_folders": None},
         ),
     ],
 )

@@ -1,0 +1,188 @@
+"""Decides which classes, functions and fields saved state may name. A checkpoint may come from anyone.
+
+The list depends only on the script. It has harmless types and functions, what the attributes hold when training begins, and what the
+methods of their owners use. Saving applies it too, so the user learns of a refusal before a restart.
+"""
+
+from __future__ import annotations
+
+import gc
+import inspect
+import operator
+import sys
+from argparse import Namespace
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Collection, Iterator
+from enum import Enum, EnumMeta
+from functools import cached_property, lru_cache
+from types import CodeType, FunctionType, MemberDescriptorType, ModuleType, SimpleNamespace
+from typing import Any
+
+from keepstep.frameworks.arrays import is_a
+from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, is_module, is_tool_type, module_internals, package_of
+from keepstep.rank.user_code import is_user_file, user_files
+
+AVERAGING = "torch.optim.swa_utils"
+AVERAGING_RULES = {AVERAGING: "get_ema_avg_fn get_ema_multi_avg_fn get_swa_avg_fn get_swa_multi_avg_fn"}
+GENERATORS = {"random": "Random", "numpy.random": "Generator RandomState", "torch": "Generator"}
+BIT_GENERATORS = {"numpy.random": "MT19937 PCG64 PCG64DXSM Philox SFC64"}
+_DATA_TYPES = (*CONTAINERS, Counter, OrderedDict, defaultdict, SimpleNamespace, Namespace)
+_TORCH_TYPES = {"torch": "Size", AVERAGING: "AveragedModel"}
+_CALLABLES = (*_DATA_TYPES, bool, int, float, str, min, max, sum, abs, operator.lt, operator.le, operator.gt, operator.ge)
+_LIBRARY_CALLABLES = {"keras.ops": "less greater", "numpy": "float16 float32 float64 int32 int64"}
+# Dataclasses and named tuples get these methods. A restore calls none of them.
+_RECORD_METHODS = frozenset({
+    "__init__", "__post_init__", "__new__", "__repr__", "__eq__", "__hash__", "__lt__", "__le__", "__gt__", "__ge__", "__setattr__",
+    "__delattr__", "__getstate__", "__setstate__", "__getnewargs__", "__replace__", "__annotate_func__", "_make", "_replace", "_asdict",
+})  # fmt: skip
+
+
+class Allowlist:
+    """What a restore may build or refer to. ``packages`` count as the script's code even if they are installed."""
+
+    def __init__(self, packages: Collection[str]) -> None:
+        self.packages = packages
+        self._held_types: set[type] = set()
+        self._held_callables: set[Any] = set()
+
+    def add_type(self, kind: type) -> None:
+        """Allow a class of which the script has built an object, and what its methods use."""
+        self._held_types.add(kind)
+
+    def add_callable(self, value: Any) -> None:
+        """Allow a function or a class that the script has put into an attribute."""
+        self._held_callables.add(value)
+
+    def may_build(self, kind: Any) -> bool:
+        """Whether a restore may create an object of this class, without its constructor, and fill it."""
+        if not isinstance(kind, type) or hasattr(kind, "__del__"):
+            return False
+        if kind in _DATA_TYPES or is_listed(kind, _TORCH_TYPES) or kind.__module__.startswith(("torch.nn.modules.", "torch.return_types")):
+            return True
+        if kind in self._held_types or (kind in self._used and (user_files(kind) or not is_tool_type(kind))):
+            return True
+        return _is_record(kind)
+
+    def may_refer_to(self, value: Any) -> bool:
+        """Whether a restore may put this existing object into an attribute, where the script may call it."""
+        if isinstance(value, Enum) or is_a(value, "torch.dtype"):
+            return not callable(value) or type(value) in self._used
+        if not isinstance(value, FUNCTIONS):
+            return False
+        if value in _CALLABLES or value in self._held_callables or is_listed(value, _LIBRARY_CALLABLES):
+            return True
+        if value not in self._used:
+            return False
+        if isinstance(value, type):
+            return self.may_build(value) and (user_files(value) != () or package_of(value) in self.packages)
+        if value.__module__ in ("math", "torch.nn.functional", "torch._C._nn"):
+            return True
+        return isinstance(value, FunctionType) and is_user_file(value.__code__.co_filename)
+
+    @cached_property
+    def _used(self) -> set[Any]:
+        """The classes and functions that the held ones name in their code. It follows only the script's own functions."""
+        found: set[Any] = set()
+        waiting = [*self._held_types, *self._held_callables]
+        while waiting:
+            value = waiting.pop()
+            if value in found:
+                continue
+            found.add(value)
+            for function in _functions_of(value):
+                if is_user_file(function.__code__.co_filename) or package_of(function) in self.packages:
+                    waiting += _named_by(function, value)
+        return found
+
+
+def is_listed(value: Any, names_by_module: dict[str, str]) -> bool:
+    """Whether the value is one of these members of loaded modules."""
+    loaded = ((vars(sys.modules[module]), names) for module, names in names_by_module.items() if module in sys.modules)
+    return any(name in members and members[name] is value for members, names in loaded for name in names.split())
+
+
+def may_set(owner: Any, name: Any) -> bool:
+    """Whether ``name`` is a place for data. That rules out methods, properties, and the internals of Python and torch."""
+    if isinstance(owner, dict | list | tuple):
+        return True
+    if type(name) is not str or (is_module(owner) and name != "training" and name in module_internals()):
+        return False
+    kind: type = type(owner)
+    return _is_data_field(kind, name)
+
+
+@lru_cache(maxsize=16384)
+def _is_data_field(kind: type, name: str) -> bool:
+    if name.startswith("__") and name.endswith("__"):
+        return False
+    member = next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
+    if isinstance(member, MemberDescriptorType | cached_property) or name in getattr(kind, "__dataclass_fields__", ()):
+        return True
+    return not hasattr(type(member), "__get__")
+
+
+def find_object(name: list[str]) -> Any:
+    """Return the object with this [module, qualified name]. Raises LookupError.
+
+    It avoids ``getattr``, with which a lazy module would import what the checkpoint names."""
+    module, qualified = name
+    if "<locals>" in qualified:
+        return [kind for kind in _subclasses(object) if kind.__qualname__ == qualified and kind.__module__ == module][-1]
+    found: Any = sys.modules[module]
+    for part in qualified.split("."):
+        if not issubclass(type(found), ModuleType | type):
+            raise LookupError(qualified)
+        found = found[part] if isinstance(found, EnumMeta) else vars(found)[part]
+    return found.__func__ if type(found) is staticmethod else found
+
+
+def _subclasses(kind: type) -> Iterator[type]:
+    subclasses: list[type] = type.__subclasses__(kind)
+    for subclass in subclasses:
+        yield subclass
+        yield from _subclasses(subclass)
+
+
+def _is_record(kind: type) -> bool:
+    """Whether it is a dataclass or a named tuple without methods of its own."""
+    if not hasattr(kind, "__dataclass_fields__") and not (issubclass(kind, tuple) and hasattr(kind, "_fields")):
+        return False
+    members = (item for base in kind.__mro__ if base not in (tuple, object) for item in vars(base).items())
+    return all(name in _RECORD_METHODS for name, member in members if _function_in(member))
+
+
+def _function_in(member: Any) -> Any:
+    """Return the function behind a method, a property or a decorator; None for other values."""
+    if isinstance(member, property):
+        member = member.fget
+    elif isinstance(member, cached_property):
+        member = member.func
+    if not isinstance(member, FunctionType | staticmethod | classmethod):
+        return None
+    function = inspect.unwrap(member)  # type: ignore[arg-type]
+    return function if isinstance(function, FunctionType) else None
+
+
+def _functions_of(value: Any) -> Iterator[Any]:
+    members = [member for base in value.__mro__ for member in vars(base).values()] if isinstance(value, type) else [value]
+    return filter(None, map(_function_in, members))
+
+
+def _named_by(function: FunctionType, owner: Any) -> list[Any]:
+    """Return the classes and functions that a function takes from its module, its closure, other modules and its class ``owner``."""
+    names = _names_in(function.__code__)
+    values: list[Any] = [function.__globals__.get(name) for name in names]
+    values += [sys.modules.get(name) for name in names]  # imported inside the function
+    values += [member for name, member in vars(owner).items() if name in names and isinstance(member, type)]
+    values += gc.get_referents(*function.__closure__ or ())  # a cell may be empty
+    modules: set[ModuleType] = set()
+    for value in values:  # it grows, as for `torch.nn.functional.relu`
+        if issubclass(type(value), ModuleType) and value not in modules:
+            modules.add(value)
+            values.extend(vars(value).get(name) for name in names)
+    return [value for value in values if issubclass(type(value), FUNCTIONS)]
+
+
+def _names_in(code: CodeType) -> set[str]:
+    inner = (_names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
+    return set(code.co_names).union(*inner)

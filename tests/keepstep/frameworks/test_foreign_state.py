@@ -1,0 +1,119 @@
+"""State from ``start_from`` chooses no files, and runs no code through the pickle of a part."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import pickle
+from collections import OrderedDict
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from keepstep.frameworks.attributes.tracking import FILES, Attributes
+from keepstep.run import Run
+from keepstep.snapshot.tree import StateError
+from tests.keepstep.local_runs import plain_run, resumed_run
+
+
+@pytest.fixture(autouse=True)
+def folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    for name in ("private", "origin", "work"):
+        (tmp_path / name).mkdir()
+    for name in ("private/best.pt", "private/key.pt", "origin/best-1.pt", "origin/kept.pt"):
+        (tmp_path / name).write_text(name)
+    monkeypatch.chdir(tmp_path / "work")
+    yield
+    plain_run(None).restore(count=0)  # the limits last until the next stage
+
+
+def started_from(shm: Path, step: int, *allowed: Path) -> Run:
+    restore = {"step": step, "source": "memory", "staged": None, "source_folders": list(map(str, allowed))}
+    return plain_run(shm, KEEPSTEP_RESTORE=json.dumps(restore))
+
+
+def save_part(shm: Path, state: Any, folder: Path) -> None:
+    with contextlib.chdir(folder):
+        run = plain_run(shm)
+        run.restore(part=SimpleNamespace(state_dict=lambda: state, load_state_dict=None))
+        run.step()
+
+
+def naming(folder: Path, *names: str) -> dict[str, Any]:
+    return {FILES: {"location": {"work": str(folder), "saved": ""}, "changed": {f"{folder}/{name}": True for name in names}}}
+
+
+def test_an_imported_checkpoint_copies_no_file(shm: Path, tmp_path: Path) -> None:
+    warned: list[str] = []
+    save_part(shm, naming(tmp_path / "private", "key.pt"), tmp_path / "private")
+    started_from(shm, 1).restore(part=Attributes({}, {}, lambda _, path, text: warned.append(path)))
+    assert not os.listdir()
+    assert warned == [f"{tmp_path}/private/key.pt"]
+
+
+def test_the_checkpoint_of_another_job_copies_only_files_of_that_job(shm: Path, tmp_path: Path) -> None:
+    origin = tmp_path / "origin"
+    (origin / "link.pt").symlink_to(tmp_path / "private/key.pt")
+    (origin / "best").mkdir()
+    (origin / "best/inner").symlink_to(tmp_path / "private")
+    save_part(shm, naming(origin, "kept.pt", "link.pt", "../private/key.pt"), origin)
+    started_from(shm, 1, origin).restore(part=Attributes({}, {}, lambda *_: None))
+    assert {path.name for path in Path().glob("[!.]*")} == {"best-1.pt", "kept.pt"}
+
+
+def test_a_checkpoint_cannot_replace_the_code_of_a_job(shm: Path, tmp_path: Path) -> None:
+    (tmp_path / "origin/train.py").touch()
+    save_part(shm, naming(tmp_path / "origin", "train.py"), tmp_path / "origin")
+    with pytest.raises(StateError, match="as a model file"):
+        started_from(shm, 1, tmp_path / "origin").restore(part=Attributes({}, {}, lambda *_: None))
+
+
+def test_a_finished_stage_stays_foreign_in_the_snapshots_of_the_job(shm: Path, tmp_path: Path) -> None:
+    def train(run: Run, second_steps: int) -> None:
+        run.restore(first=[0])
+        while run.steps < 1:
+            run.step()
+        run.restore(second=[0])
+        while run.steps < second_steps:
+            run.step()
+
+    with contextlib.chdir(tmp_path / "private"):
+        train(plain_run(shm), 1)
+    train(started_from(shm, 2), 2)
+    train(resumed_run(shm, 3), 3)
+    assert not os.listdir()
+
+
+class PicklingLoader:
+    position: Any = None
+
+    def state_dict(self) -> bytes:
+        return pickle.dumps(self.position)
+
+    def load_state_dict(self, state: bytes) -> None:
+        self.position = pickle.loads(state)
+
+
+class Payload:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return os.mkdir, ("proof",)
+
+
+def test_a_part_unpickles_code_only_from_the_state_of_its_own_job(shm: Path) -> None:
+    save_part(shm, pickle.dumps(Payload()), Path())
+    with pytest.raises(StateError, match=r"unpickles posix\.mkdir"):
+        started_from(shm, 1).restore(part=PicklingLoader())
+    assert not os.listdir()
+    resumed_run(shm, 1).restore(part=PicklingLoader())
+    assert os.listdir() == ["proof"]
+
+
+def test_a_part_unpickles_plain_data_from_an_imported_checkpoint(shm: Path) -> None:
+    position = OrderedDict(seen={1}, seed=7)
+    save_part(shm, pickle.dumps(position), Path())
+    started_from(shm, 1).restore(part=(loader := PicklingLoader()))
+    assert loader.position == position
