@@ -49,6 +49,7 @@ from orchestrator.maintenance import replace_old_cluster, require_schema, upgrad
 from orchestrator.node_service import NodeService
 from orchestrator.notices.courier import Courier
 from orchestrator.notices.targets import Targets
+from orchestrator.people.job_users import JobUsers
 from orchestrator.people.ownership import Ownership
 from orchestrator.people.projects import Projects
 from orchestrator.people.users import Users
@@ -57,6 +58,7 @@ from orchestrator.principal import Principal
 from orchestrator.roles import Role
 from orchestrator.settings import Settings, cluster_name, secrets_keys
 from orchestrator.use_cases import UseCases
+from workers.checkpoint.confinement import acting_as_job_users
 from workers.system.clock import SteadyClock
 
 STOP_S = 5.0  # for the current reconciler pass, which may be waiting for Ray
@@ -198,6 +200,7 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
         _refuse_foreign(leases.lease(), place)
         store, wake = SqlStore(engine), threading.Event()
         require_home(store, settings.storage)
+        stack.enter_context(acting_as_job_users(JobUsers(store.projects).find))
         home: ClusterProvider = (
             Existing(settings.ray_address)
             if settings.ray_address

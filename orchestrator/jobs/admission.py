@@ -35,6 +35,9 @@ def admit(spec: JobSpec, projects: Mapping[str, Project], queries: JobQueries, c
                 continue
             if problem := _out_of_bounds(url, project, closed, foreign, queries):
                 problems.append(FieldError(field, problem))
+            elif field == "checkpoint.storage" and not _in_paths(url, project):
+                remedy = f"leave it out, or ask an admin to run `keepstep project set {project.name} --path {url}`"
+                problems.append(FieldError(field, f"only an admin chooses where jobs are stored; {remedy}"))
     if problems:
         raise InvalidSpec(*problems)
     return spec.model_copy(update={"project": project.name})
@@ -92,11 +95,15 @@ def _out_of_bounds(url: str, project: Project, closed: Sequence[str], foreign: S
         return None if is_own else f"{url} is not in the folder of a job of project {project.name}; `keepstep ls` lists them"
     if any(_overlaps(place, _canonical(other)) for other in closed):
         return f"{url} contains or is part of KeepStep's own files; choose another place"
-    if any(_within(place, _canonical(path)) for path in project.paths):
+    if _in_paths(url, project):
         return None
     if project.paths or any(_overlaps(place, _canonical(other)) for other in foreign):
         return f"{url} is not among the paths of project {project.name}; an admin can add it with `keepstep project set --path`"
     return None
+
+
+def _in_paths(url: str, project: Project) -> bool:
+    return any(_within(_canonical(url), _canonical(path)) for path in project.paths)
 
 
 def _canonical(url: str) -> str:

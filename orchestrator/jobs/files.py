@@ -18,7 +18,7 @@ from keepstep.client.file_paths import is_plain_path
 from keepstep.snapshot.tree import StateError
 from orchestrator.errors import NotFound, Refused
 from orchestrator.ports import Archive
-from workers.checkpoint.storage import LocalFolder, open_folder
+from workers.checkpoint.storage import LocalFolder, Untrusted, open_folder
 from workers.files import index, outputs
 from workers.files.tree import is_below, locate, walk
 
@@ -118,10 +118,15 @@ class JobFiles:
         return Archive(size + len(END_OF_TAR), chunks())
 
     def check(self, file: JobFile) -> None:
-        """Raise Refused ``files_damaged`` if a file that KeepStep has stored is missing or has another size."""
+        """Raise Refused ``files_damaged`` if a file that KeepStep has stored is missing or has another size, or if we may not read it."""
         folder, name = locate(self._root, file.stored_at)
         if file.xxh3 is not None and folder.size(name) != file.bytes:
             raise Refused("files_damaged", f"{file.path} was changed or removed in storage. If the job is running, try again")
+        if isinstance(folder, LocalFolder):
+            try:
+                folder.open(name).close()
+            except (PermissionError, Untrusted) as error:
+                raise Refused("files_damaged", f"{file.path} cannot be read with the rights of job {self._job_id}: {error}") from error
 
     def read(self, file: JobFile, start: int, end: int, verify: bool = False) -> Generator[bytes]:
         """Yield the bytes from ``start`` up to ``end``. ``verify``: raise OSError before the last ones if the checksum is wrong."""

@@ -184,12 +184,13 @@ class Service(OnBehalf):
         wanted = spec.start_from
         if wanted is None or wanted.path is None:
             return None if wanted is None else self._origins.named(wanted)
-        admit(spec, self._store.projects.all(), self._queries, self._closed)
+        projects = self._store.projects.all()
+        project = projects[admit(spec, projects, self._queries, self._closed).project or DEFAULT_PROJECT]
         if wanted.in_working_dir:
             if planning and not (spec.bundle and self._has_bundle(spec.bundle)):
                 return None
             self._check_bundle(spec)
-        return at_path(spec, spec.bundle and self._bundle_url(spec.bundle), self._stored)
+        return at_path(spec, project, spec.bundle and self._bundle_url(spec.bundle), self._stored)
 
     def _add(self, job: Job, event: Event, key: str | None, asked: str, sealed: str | None) -> tuple[Job, bool]:
         """Save a new job. ``asked``: hash of the request, without the values of secrets."""

@@ -8,11 +8,14 @@ from collections.abc import Sequence
 from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core.model import Checkpoint, Job
+from orchestrator.core.projects import Project
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.spec_sections import StartFrom
 from orchestrator.errors import NotFound, Refused
 from orchestrator.jobs.checkpoint_inventory import Inventory
+from orchestrator.people.job_users import find_file_user
+from workers.checkpoint.storage import local_path
 from workers.contract.messages import Origin
 
 NEWEST = 200  # how many checkpoints to search for an intact one
@@ -82,7 +85,7 @@ def newest_sound(job: Job, checkpoints: Sequence[Checkpoint]) -> Origin | None:
     return next((_origin(each) for each in checkpoints if each.problem is None and not _ruined(job, each)), None)
 
 
-def at_path(spec: JobSpec, bundle_url: str | None, stored: StoredCheckpoints) -> Origin:
+def at_path(spec: JobSpec, project: Project, bundle_url: str | None, stored: StoredCheckpoints) -> Origin:
     """Return the checkpoint at ``start_from.path``. The nodes verify its checksums when they read it. Raises InvalidSpec, Unavailable."""
     assert spec.start_from is not None
     path = spec.start_from.path or ""
@@ -93,10 +96,12 @@ def at_path(spec: JobSpec, bundle_url: str | None, stored: StoredCheckpoints) ->
         url = f"{bundle_url}/{posixpath.normpath(path)}".removesuffix("/.")
         remedy = "It must be inside working_dir, and no ignore rule may leave it out of the upload"
     try:
-        return Origin("", url, stored.inspect(url, None if spec.roles else spec.resources.world_size))
+        is_local = local_path(url) is not None and not spec.start_from.in_working_dir
+        user = find_file_user(project) if is_local else None
+        return Origin("", url, stored.inspect(url, None if spec.roles else spec.resources.world_size, user))
     except FileNotFoundError:
         raise _refusal("path", f"no checkpoint found at {path}. Name a .tar file, or a folder with a manifest.json. {remedy}") from None
-    except ValueError as error:
+    except (ValueError, PermissionError) as error:
         raise _refusal("path", f"cannot start from {path}: {error}") from error
 
 

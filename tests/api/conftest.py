@@ -29,7 +29,9 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.bootstrap import Control, assemble
 from orchestrator.core.model import GroupView, Node
 from orchestrator.errors import Unavailable
+from orchestrator.people.job_users import JobUsers
 from orchestrator.settings import load, secrets_keys
+from workers.checkpoint.confinement import acting_as_job_users
 from workers.contract.group_spec import GroupSpec
 from workers.contract.secrets import Secrets
 from workers.system.clock import SteadyClock
@@ -183,7 +185,10 @@ def serving(folder: Path, upgraded: Path, cluster: Any, provider: Provider | Non
     assert running.up.wait(20)
     address = f"http://127.0.0.1:{running.port}"
     headers = {"Authorization": f"Bearer {TOKEN}"}
-    with httpx.Client(base_url=address, headers=headers, trust_env=False, verify=False, timeout=30) as http:  # certificates load slowly
+    with (
+        acting_as_job_users(JobUsers(store.projects).find),
+        httpx.Client(base_url=address, headers=headers, trust_env=False, verify=False, timeout=30) as http,  # certificates load slowly
+    ):
         yield Running(address, control, http, folder)
     running.should_exit = True
     thread.join(20)

@@ -274,7 +274,8 @@ def pin(url: str) -> bool:
     folder = open_folder(url)
     if folder.size(MANIFEST) is None:
         return False
-    folder.write(PINNED, [])
+    with suppress(FileNotFoundError):
+        folder.write(PINNED, [], make_folder=False)
     if folder.size(MANIFEST) is None:  # retention was deleting it at the same time
         folder.remove_all()
         return False

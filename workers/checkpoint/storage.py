@@ -1,6 +1,6 @@
 """Files of a job in durable storage. Local and network folders use plain system calls, everything else uses fsspec.
 
-- A job cannot make us leave its folder, or open something that may hang, such as a pipe.
+- A job cannot make us leave its folder, or open something that may hang, such as a pipe. See ``confinement``.
 - A file gets its final name only after fsync, so an interrupted write never leaves a broken file.
 - Free space decides whether a disk is full, not the error code.
 """
@@ -24,7 +24,9 @@ from typing import Any, BinaryIO, Protocol
 import xxhash
 
 from keepstep.snapshot.tree import StateError
-from workers.contract.names import JOB
+from workers.checkpoint.confinement import Untrusted as Untrusted
+from workers.checkpoint.confinement import enter_folder, find_root, open_plain_file
+from workers.system.descriptors import path_of, remove_contents, remove_entry
 from workers.system.disks import describe_full_disks
 from workers.system.private_files import make_storage_folder
 
@@ -34,10 +36,6 @@ _REMEDIES = {
     errno.EDQUOT: "this user's disk quota is used up; raise it or lower keep_last",
     errno.EFBIG: "the file size limit is reached; raise it",
 }
-
-
-class Untrusted(StateError, OSError):
-    """A file that KeepStep refuses to open: a job could leave links that lead anywhere, and pipes or devices that never answer."""
 
 
 class StorageFull(StateError):
@@ -89,34 +87,52 @@ class File:
 
 
 class LocalFolder:
-    """A folder on a file system of this machine.
+    """A folder on a file system of this machine. ``root``: a job controls all below it; by default, the path above a job's folder.
 
-    Above a job's folder we follow links, because the operator made them. From there on we follow none. We open each name relative to its
-    parent's descriptor, so a job cannot swap anything between a check and its use."""
+    A ``name`` is that of one entry, never a path. All methods raise Untrusted and OSError."""
 
-    def __init__(self, path: Path, trusted: Path | None = None) -> None:
+    def __init__(self, path: Path, root: Path | None = None, *, cross_mounts: bool = False) -> None:
+        root = root or find_root(path)
         self._path = path
-        self._trusted = trusted or _above_jobs(path)
+        self._root = root or path
+        self._cross_mounts = cross_mounts or root is None  # outside of jobs' folders, operators mount what they like
         self.url = str(path)
 
     def child(self, name: str) -> LocalFolder:
-        return LocalFolder(self._path / name, self._trusted)
+        path = self._path / name
+        if self._cross_mounts and find_root(path) is not None:
+            return LocalFolder(path)
+        return LocalFolder(path, self._root, cross_mounts=self._cross_mounts)
+
+    def _parent(self) -> LocalFolder:
+        if self._path == self._root:
+            return LocalFolder(self._path.parent)
+        return LocalFolder(self._path.parent, self._root, cross_mounts=self._cross_mounts)
+
+    def entered(self) -> contextlib.AbstractContextManager[int]:
+        """Return a context with a handle for ``dir_fd``, in which this thread has only the job's rights."""
+        return enter_folder(self._root, self._path, cross_mounts=self._cross_mounts)
+
+    def _check_name(self, name: str) -> str:
+        if "/" in name or "\0" in name or name in ("", ".", ".."):
+            raise Untrusted(f"{name!r} is not the name of a file in {self._path}")
+        return name
 
     def make(self) -> None:
         """Make the folder and its missing parents. Raises Untrusted, OSError."""
-        with contextlib.suppress(FileNotFoundError), self._opened():
+        with contextlib.suppress(FileNotFoundError), self.entered():
             return
-        if self._path == self._trusted:
+        if self._path == self._root:
             make_storage_folder(self._path)
             return
-        above = LocalFolder(self._path.parent, self._trusted)
+        above = self._parent()
         above.make()
-        with above._opened() as folder:
-            make_storage_folder(Path(f"/proc/self/fd/{folder}", self._path.name))  # through the descriptor: a job could redirect the path
+        with above.entered() as folder:
+            make_storage_folder(path_of(folder) / self._path.name)
 
     def folders(self) -> list[str]:
         """Return the names of its subfolders; empty if it does not exist."""
-        with contextlib.suppress(FileNotFoundError), self._opened() as folder, os.scandir(folder) as entries:
+        with contextlib.suppress(FileNotFoundError), self.entered() as folder, os.scandir(path_of(folder)) as entries:
             return sorted(entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
         return []
 
@@ -127,7 +143,7 @@ class LocalFolder:
     def entries(self) -> dict[str, os.stat_result]:
         """Return all that it contains, without following links; empty if it does not exist."""
         found = {}
-        with contextlib.suppress(FileNotFoundError), self._opened() as folder, os.scandir(folder) as entries:
+        with contextlib.suppress(FileNotFoundError), self.entered() as folder, os.scandir(path_of(folder)) as entries:
             for entry in entries:
                 with contextlib.suppress(FileNotFoundError):  # renamed since it was listed
                     found[entry.name] = entry.stat(follow_symlinks=False)
@@ -139,54 +155,42 @@ class LocalFolder:
 
     def stat(self, name: str) -> os.stat_result | None:
         """Return the facts of a file, or of a link itself; None if the name does not exist."""
-        with contextlib.suppress(FileNotFoundError, NotADirectoryError), self._opened() as folder:
-            return os.stat(name, dir_fd=folder, follow_symlinks=False)
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError), self.entered() as folder:
+            return os.stat(self._check_name(name), dir_fd=folder, follow_symlinks=False)
         return None
 
     def open(self, name: str, mode: str = "rb") -> FileIO:
-        """Open a plain file, unbuffered. Raises Untrusted for anything else, OSError."""
-        with self._opened() as folder:
-            opened = _open(self._path / name, os.O_RDWR if "+" in mode else os.O_RDONLY, folder)
-        file = FileIO(opened, mode)
+        """Open a plain file, unbuffered. ``mode``: as for ``open``. Raises Untrusted for anything else, OSError."""
+        path = self._path / self._check_name(name)
+        with self.entered() as folder:
+            file = FileIO(path, mode, opener=lambda _, flags: open_plain_file(folder, path, flags, cross_mounts=self._cross_mounts))
         info, room = os.fstat(file.fileno()), os.fstatvfs(file.fileno())
         if info.st_size > room.f_blocks * room.f_frsize > 0:
             file.close()
             raise Untrusted(f"{self._path / name} claims {info.st_size} bytes, more than its file system holds")
         return file
 
-    @contextlib.contextmanager
-    def _opened(self) -> Iterator[int]:
-        """Open the folder itself. Raises Untrusted, OSError."""
-        folder = os.open(self._trusted, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            path = self._trusted
-            for name in self._path.relative_to(path).parts:
-                path /= name
-                outer, folder = folder, _open(path, os.O_RDONLY | os.O_DIRECTORY, folder)
-                os.close(outer)
-            yield folder
-        finally:
-            os.close(folder)
-
     def create(self, name: str, data: bytes) -> None:
         """Write a file atomically, unless it exists. Of several writers, the first wins. Raises like ``write``."""
         self.write(new := f".{name}.{uuid.uuid4().hex}.part", [data])
         try:
-            with self._opened() as folder, contextlib.suppress(FileExistsError):
+            with self.entered() as folder, contextlib.suppress(FileExistsError):
                 os.link(new, name, src_dir_fd=folder, dst_dir_fd=folder, follow_symlinks=False)
         finally:
             self.remove(new)
 
-    def write(self, name: str, chunks: Iterable[bytes | memoryview]) -> tuple[int, str]:
+    def write(self, name: str, chunks: Iterable[bytes | memoryview], *, make_folder: bool = True) -> tuple[int, str]:
         """Write a file atomically. Returns its size in bytes and its xxh3 in hex.
 
         Raises StorageFull, OSError. The old file, if any, is then unchanged, and no partial file remains."""
-        is_new = not self._path.exists()
+        self._check_name(name)
+        is_new = make_folder and not self.exists()
         part_name = f".{name[:50]}.{uuid.uuid4().hex}.part"  # names end at 255 bytes
         digest, size = xxhash.xxh3_64(), 0
         try:
-            self.make()
-            with self._opened() as folder:
+            if make_folder:
+                self.make()
+            with self.entered() as folder:
                 with open(_create(part_name, folder), "wb", buffering=0) as file:
                     for chunk in chunks:
                         digest.update(chunk)  # first, because it pages in a mapped snapshot, whose faults make writes much slower
@@ -194,7 +198,7 @@ class LocalFolder:
                         size += len(chunk)
                     os.fsync(file.fileno())
                 os.replace(part_name, name, src_dir_fd=folder, dst_dir_fd=folder)
-                os.fsync(folder)
+                sync_folder(path_of(folder))
         except OSError as error:
             why = _why_full(self._path, error)  # while the partial file still takes its space
             with contextlib.suppress(OSError):
@@ -206,7 +210,8 @@ class LocalFolder:
             self.remove(part_name)
             raise
         if is_new:
-            sync_folder(self._path.parent)
+            with self._parent().entered() as parent:
+                sync_folder(path_of(parent))
         return size, digest.hexdigest()
 
     def read(self, name: str) -> Iterator[bytes]:
@@ -217,21 +222,30 @@ class LocalFolder:
 
     def remove(self, name: str) -> None:
         """Remove a file, or a link but not its target. Does nothing if it does not exist."""
-        with contextlib.suppress(FileNotFoundError), self._opened() as folder:
-            os.unlink(name, dir_fd=folder)
-            os.fsync(folder)
+        with contextlib.suppress(FileNotFoundError), self.entered() as folder:
+            os.unlink(self._check_name(name), dir_fd=folder)
+            sync_folder(path_of(folder))
+
+    def rename(self, name: str, new_name: str) -> None:
+        """Rename an entry atomically. That replaces a file or an empty folder with the new name."""
+        with self.entered() as folder:
+            os.replace(self._check_name(name), self._check_name(new_name), src_dir_fd=folder, dst_dir_fd=folder)
 
     def remove_all(self) -> None:
-        """Remove the folder and its contents, but not the targets of links. Does nothing if it does not exist."""
-        with contextlib.suppress(FileNotFoundError), LocalFolder(self._path.parent)._opened() as parent:
-            if stat.S_ISDIR(os.stat(self._path.name, dir_fd=parent, follow_symlinks=False).st_mode):
-                shutil.rmtree(self._path.name, ignore_errors=True, dir_fd=parent)
-            else:
-                os.unlink(self._path.name, dir_fd=parent)
+        """Remove the folder and its contents as far as possible, but nothing behind links or mounts. ``exists`` says whether it worked."""
+        parent = self._parent()
+        info = parent.stat(self._path.name)
+        if info is None:
+            return
+        if stat.S_ISDIR(info.st_mode):
+            with contextlib.suppress(FileNotFoundError), parent.child(self._path.name).entered() as folder:
+                remove_contents(folder)
+        with contextlib.suppress(OSError), parent.entered() as folder:
+            remove_entry(folder, self._path.name)
 
     def exists(self) -> bool:
         """Return whether the name exists, even as a file or a link."""
-        return LocalFolder(self._path.parent).size(self._path.name) is not None
+        return not self._path.name or self._parent().stat(self._path.name) is not None
 
 
 class RemoteFolder:
@@ -280,10 +294,11 @@ class RemoteFolder:
         with contextlib.suppress(FileExistsError):
             self._fs.pipe_file(self._key(name), data, mode="create")
 
-    def write(self, name: str, chunks: Iterable[bytes | memoryview]) -> tuple[int, str]:
+    def write(self, name: str, chunks: Iterable[bytes | memoryview], *, make_folder: bool = True) -> tuple[int, str]:
         """Write a file. Returns its size in bytes and its xxh3 in hex. Raises the file system's errors."""
         digest, size = xxhash.xxh3_64(), 0
-        self.make()
+        if make_folder:
+            self.make()
         with self._fs.open(self._key(name), "wb", block_size=CHUNK) as file:
             try:
                 for chunk in chunks:
@@ -339,30 +354,6 @@ def read_small(folder: Readable, name: str, limit: int = 1 << 20) -> bytes:
         if len(data) > limit:
             raise StateError(f"{name} has more than {limit} bytes, so KeepStep did not write it")
     return bytes(data)
-
-
-def _above_jobs(path: Path) -> Path:
-    """Return the part of a path above a job's folder, or all of it if it contains no job id."""
-    job = next((at for at, name in enumerate(path.parts) if re.fullmatch(JOB, name)), None)
-    return Path(*path.parts[:job])
-
-
-def _open(path: Path, flags: int, folder: int) -> int:
-    """Open the last name of ``path`` in the open ``folder``. Raises Untrusted, OSError.
-
-    We check before opening, because opening a device may have side effects, and again afterwards, because a job may have swapped the file.
-    """
-    if path.name != ".." and _is_plain(os.stat(path.name, dir_fd=folder, follow_symlinks=False), flags):
-        opened = os.open(path.name, flags | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=folder)
-        if _is_plain(os.fstat(opened), flags):
-            return opened
-        os.close(opened)
-    kind = "folder" if flags & os.O_DIRECTORY else "file"
-    raise Untrusted(f"{path} is not a plain {kind}. KeepStep follows no links in a job's folder: put the {kind} itself there")
-
-
-def _is_plain(info: os.stat_result, flags: int) -> bool:
-    return stat.S_ISREG(info.st_mode) or bool(flags & os.O_DIRECTORY and stat.S_ISDIR(info.st_mode))
 
 
 def _create(name: str, folder: int) -> int:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import shutil
 import stat
 import uuid
 from collections.abc import Callable, Collection, Iterator
@@ -26,6 +25,7 @@ from workers.files.index import DATA, FOLDER, NEVER, TOPS, Generation, Index, Ve
 from workers.files.tree import Changed, Tick, is_below, locate, read_unchanged, stamp, walk
 
 STATE = "mirror.json"
+INCOMING = "incoming"  # a file on its way from storage
 INPUTS = "work/inputs"  # each node makes its own links there
 Writing = Callable[[], Collection[int] | None]  # returns the inodes that are open for writing; None: copy nothing now
 
@@ -47,7 +47,7 @@ class Mirror:
     """All methods block, and raise the errors of disk and storage. ``say`` gets warnings for the user."""
 
     def __init__(self, home: Path, storage_url: str, say: Callable[[str], None]) -> None:
-        self._home, self._root, self._url, self._say = home, LocalFolder(home, home), storage_url, say
+        self._root, self._url, self._say = LocalFolder(home, home), storage_url, say
 
     def begin(self, generation: Generation, tick: Tick) -> None:
         """Bring the folders up to date before ``generation`` starts. Raises StateError too."""
@@ -61,7 +61,7 @@ class Mirror:
     def push(self, generation: Generation | None, tick: Tick, writing: Writing = tuple, killed: bool = False) -> list[str]:
         """Copy what has changed to storage, and return the paths that are still being written. ``generation``: the one that wrote
         them; None: the last that began here. ``killed``: its ranks did not all exit with code 0."""
-        if not (self._home / STATE).exists():  # no rank has run here
+        if self._root.size(STATE) is None:  # no rank has run here
             return []
         with self._locked() as state:
             return self._push(state, state.generation if generation is None else generation, tick, writing, killed)
@@ -72,9 +72,9 @@ class Mirror:
             self._pull(state, tick, tops)
 
     def _push(self, state: _State, generation: Generation, tick: Tick, writing: Writing, killed: bool) -> list[str]:
-        found = self._scan()
+        found, closed = self._scan()
         changed = {path: info for path, info in found.items() if stamp(info) != state.stamps.get(path)}
-        deleted = state.stamps.keys() - found.keys()
+        deleted = {path for path in state.stamps.keys() - found.keys() if not any(is_below(path, folder) for folder in closed)}
         if not (changed or deleted or state.index.unfinished) or (busy := writing()) is None:
             return []
         if killed:  # saved first, because storage may accept these files only later
@@ -95,7 +95,9 @@ class Mirror:
 
     def _upload(self, path: str, info: os.stat_result, generation: Generation, whole: bool, tick: Tick) -> Version:
         if stat.S_ISLNK(info.st_mode):
-            return Version(generation, info.st_ctime_ns, link=os.readlink(self._home / path))
+            folder, link = locate(self._root, path)
+            with folder.entered() as handle:
+                return Version(generation, info.st_ctime_ns, link=os.readlink(link, dir_fd=handle))
         name = uuid.uuid4().hex
         size, xxh3 = files_folder(self._url).child(DATA).write(name, read_unchanged(self._root, path, info, tick))
         return Version(generation, info.st_ctime_ns, name, size, xxh3, info.st_mode & 0o777, whole=whole)
@@ -129,58 +131,66 @@ class Mirror:
 
     def _restore(self, path: str, version: Version, tick: Tick) -> os.stat_result | None:
         folder, name = locate(self._root, path)
-        target = self._home / path
         if version.data is None and version.link is None:
             if any(found == path for found, _ in walk(self._root, path)):
                 folder.remove(name)
-                self._remove_empty(target.parent)
+                self._remove_empty(Path(path).parent)
             return None
         folder.make()  # refuses links on the way
-        fresh = self._home / "incoming"
-        fresh.unlink(missing_ok=True)
-        if version.link is not None:
-            fresh.symlink_to(version.link)
-        else:
-            chunks = files_folder(self._url).child(DATA).read(str(version.data))
-            if self._root.write(fresh.name, _ticking(chunks, tick)) != (version.bytes, version.xxh3):
-                raise StateError(f"the copy of {path} in {self._url}/{FOLDER}/{DATA}/{version.data} does not match its checksum")
-            fresh.chmod(version.mode & 0o777 | 0o600)
-            os.utime(fresh, ns=(version.written_ns, version.written_ns))  # scripts choose their newest checkpoint by it
+        self._receive(path, version, tick)
         tick()
-        if target.is_dir() and not target.is_symlink():
-            shutil.rmtree(target)
-        fresh.replace(target)
-        return target.lstat()
+        if (old := folder.stat(name)) and stat.S_ISDIR(old.st_mode):
+            folder.child(name).remove_all()
+        with self._root.entered() as source, folder.entered() as target:
+            os.replace(INCOMING, name, src_dir_fd=source, dst_dir_fd=target)
+        return folder.stat(name)
+
+    def _receive(self, path: str, version: Version, tick: Tick) -> None:
+        self._root.remove(INCOMING)
+        if version.link is not None:
+            with self._root.entered() as home:
+                os.symlink(version.link, INCOMING, dir_fd=home)
+            return
+        chunks = files_folder(self._url).child(DATA).read(str(version.data))
+        if self._root.write(INCOMING, _ticking(chunks, tick)) != (version.bytes, version.xxh3):
+            raise StateError(f"the copy of {path} in {self._url}/{FOLDER}/{DATA}/{version.data} does not match its checksum")
+        with self._root.open(INCOMING) as file:
+            os.chmod(file.fileno(), version.mode & 0o777 | 0o600)
+            os.utime(file.fileno(), ns=(version.written_ns, version.written_ns))  # scripts choose their newest checkpoint by it
 
     def _remove_empty(self, folder: Path) -> None:
         """An empty folder of a deleted checkpoint would look like a checkpoint."""
         with contextlib.suppress(OSError):
-            while folder.parent != self._home and folder != self._home:
-                folder.rmdir()
+            while len(folder.parts) > 1:
+                with self._root.child(str(folder.parent)).entered() as parent:
+                    os.rmdir(folder.name, dir_fd=parent)
                 folder = folder.parent
 
-    def _scan(self) -> dict[str, os.stat_result]:
+    def _scan(self) -> tuple[dict[str, os.stat_result], list[str]]:
+        """Return the files to mirror, and the folders that we cannot look into."""
         found = {path: info for top in TOPS for path, info in walk(self._root, top) if "/__pycache__/" not in path}
+        if closed := [path for path, info in found.items() if stat.S_ISDIR(info.st_mode)]:
+            self._say(f"these folders stay on their node, because they are mount points, unreadable or too deep: {_some(closed)}")
         if odd := [path for path in found if not is_plain_path(path)]:
             self._say(f"these files stay on their node, because their names have a backslash or invalid UTF-8: {_some(map(repr, odd))}")
-        return {
+        files = {
             path: info
             for path, info in found.items()
             if path not in odd and (stat.S_ISREG(info.st_mode) or (stat.S_ISLNK(info.st_mode) and not is_below(path, INPUTS)))
         }
+        return files, closed
 
     @contextlib.contextmanager
     def _locked(self) -> Iterator[_State]:
-        with open(self._home / "mirror.lock", "ab") as lock:
+        with self._root.open("mirror.lock", "ab") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            if not (self._home / STATE).exists():  # all files so far come from the bundle
-                self._save(_State(stamps={path: stamp(info) for path, info in self._scan().items()}))
-            yield _STATE.validate_json((self._home / STATE).read_bytes())
+            if self._root.size(STATE) is None:  # all files so far come from the bundle
+                files, _ = self._scan()
+                self._save(_State(stamps={path: stamp(info) for path, info in files.items()}))
+            yield _STATE.validate_json(b"".join(self._root.read(STATE)))
 
     def _save(self, state: _State) -> None:
-        fresh = self._home / f"{STATE}.new"  # not with LocalFolder, which would bring back a folder that the job's end has removed
-        fresh.write_bytes(_STATE.dump_json(state))
-        fresh.replace(self._home / STATE)
+        self._root.write(STATE, [_STATE.dump_json(state)], make_folder=False)  # the job's end may have removed the folder
 
 
 def _note(state: _State, path: str, version: Version, info: os.stat_result | None) -> None:

@@ -17,7 +17,7 @@ from keepstep.snapshot.tree import StateError
 from workers.checkpoint.owner import FolderOwner, check
 from workers.checkpoint.storage import LocalFolder, Readable, open_folder, read_small
 from workers.contract.group_spec import GroupSpec
-from workers.files.tree import Tick, locate, read_unchanged, walk
+from workers.files.tree import MAX_DEPTH, Tick, locate, read_unchanged, walk
 
 FOLDER = "outputs"
 MANIFEST_BYTES = 64 << 20
@@ -70,6 +70,8 @@ def _files_of(work: LocalFolder, name: str, top: str) -> dict[str, os.stat_resul
     if len(files) > MAX_FILES:
         raise BadOutput(f"outputs.{name}: {top} has {len(files)} files; the limit is {MAX_FILES}. Pack them into an archive")
     for path, info in files.items():
+        if stat.S_ISDIR(info.st_mode):
+            raise BadOutput(f"outputs.{name}: {path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders deep. Move its files")
         if not stat.S_ISREG(info.st_mode):
             raise BadOutput(f"outputs.{name}: {path!r} is a link, a pipe or a device. Put the file itself there")
         if not is_plain_path(path):

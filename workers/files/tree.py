@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from workers.checkpoint.storage import LocalFolder, RemoteFolder, Untrusted
 
+MAX_DEPTH = 100  # each folder is opened from the top, so the cost grows with the square of the depth
 Folder = TypeVar("Folder", bound=LocalFolder | RemoteFolder)
 Tick = Callable[[], None]  # called after each piece of work; it raises to cancel the rest
 
@@ -25,7 +26,9 @@ def locate(root: Folder, path: str) -> tuple[Folder, str]:
 
 
 def walk(root: LocalFolder, top: str) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield everything at or below ``top`` except folders. Yields nothing if a link or a file is on the way to it. Raises OSError."""
+    """Yield everything at or below ``top`` except folders. Yields nothing if a link or a file is on the way to it. Raises OSError.
+
+    A folder is yielded in place of its contents if it is a mount point, unreadable, or deeper than ``MAX_DEPTH``."""
     folder, name = locate(root, top)
     try:
         waiting = [(top, found)] if (found := folder.stat(name)) else []
@@ -35,17 +38,21 @@ def walk(root: LocalFolder, top: str) -> Iterator[tuple[str, os.stat_result]]:
         raise
     while waiting:
         path, info = waiting.pop()
-        if stat.S_ISDIR(info.st_mode):
-            waiting += [(f"{path}/{name}", below) for name, below in _entries(root.child(path)).items()]
-        else:
+        entries = _entries(root, path) if stat.S_ISDIR(info.st_mode) else None
+        if entries is None:
             yield path, info
+        else:
+            waiting += [(f"{path}/{name}", below) for name, below in entries.items()]
 
 
-def _entries(folder: LocalFolder) -> dict[str, os.stat_result]:
+def _entries(root: LocalFolder, path: str) -> dict[str, os.stat_result] | None:
+    """Return None for a folder that we do not enter."""
+    if path.count("/") >= MAX_DEPTH:
+        return None
     try:
-        return folder.entries()
-    except (Untrusted, NotADirectoryError):
-        return {}
+        return root.child(path).entries()
+    except (Untrusted, NotADirectoryError, PermissionError):
+        return None
 
 
 def stamp(info: os.stat_result) -> tuple[int, int, int]:

@@ -210,7 +210,8 @@ class LogPump:
         except OSError as error:
             if not stream.problem_reported:
                 stream.problem_reported = True
-                why = f"cannot write the log of rank {stream.rank} to {stream.path}: {error.strerror}; training continues without it"
+                cause = error.strerror or error
+                why = f"cannot write the log of rank {stream.rank} to {stream.path}: {cause}; training continues without it"
                 self._problem(stream.rank, why)
         finally:
             self._writing_since = None

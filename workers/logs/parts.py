@@ -13,12 +13,11 @@ import errno
 import os
 from pathlib import Path
 
+from workers.checkpoint.storage import LocalFolder
 from workers.logs.times import RECORD, SUFFIX
-from workers.system.private_files import make_storage_folder
 
 PART_BYTES = 64 << 20  # with its times
 MIN_PART_BYTES = 1 << 20  # per part, however small the disk is
-_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
 
 
 def gap_mark(skipped: int) -> bytes:
@@ -29,7 +28,9 @@ class LogParts:
     """Opens its file at the first write. Storage may hang, so use it only from a thread that may block."""
 
     def __init__(self, path: Path) -> None:
-        self._path, self._older = path, Path(f"{path}.1")
+        self._folder = LocalFolder(path.parent)
+        self._newest = path.name
+        self._older = f"{path.name}.1"
         self._file = self._times = -1
         self._stored = 0  # bytes in the newest part and its times
         self._dropped = 0  # bytes in parts that were replaced
@@ -55,12 +56,16 @@ class LogParts:
 
     def _make_room(self, size: int) -> None:
         if self._file < 0:
-            make_storage_folder(self._path.parent)
-            self._file = os.open(self._path, _FLAGS, 0o644)
+            self._folder.make()
+            self._file = self._open(self._newest)
         full = size > 0 and self._stored + size + RECORD.size > PART_BYTES
         low_space = self._stored > max(MIN_PART_BYTES, self._free())
         if self._stored and (full or (low_space and not self._drop_older())):
             self._rotate()
+
+    def _open(self, name: str) -> int:
+        with self._folder.open(name, "ab") as file:
+            return os.dup(file.fileno())
 
     def _free(self) -> int:
         """Return the free bytes of the file system; a full part's size if it does not report them."""
@@ -77,10 +82,10 @@ class LogParts:
 
     def _drop_older(self) -> bool:
         """Delete the older part to make room. Returns False if that would free too little."""
-        size = self._older.stat().st_size if self._older.exists() else 0
+        size = self._folder.size(self._older) or 0
         if size < MIN_PART_BYTES:
             return False
-        self._older.unlink()
+        self._folder.remove(self._older)
         self._dropped, self._mark_bytes[0] = self._dropped + size - self._mark_bytes[0], 0
         self._rotate()
         return True
@@ -88,7 +93,7 @@ class LogParts:
     def _append(self, data: memoryview, at: int) -> int:
         with contextlib.suppress(OSError):  # output without a time is better than none
             if self._times < 0:
-                self._times = os.open(f"{self._path}{SUFFIX}", _FLAGS, 0o644)
+                self._times = self._open(self._newest + SUFFIX)
             # The time goes first, so a reader that sees the bytes also finds it.
             self._stored += os.write(self._times, RECORD.pack(os.lseek(self._file, 0, os.SEEK_END), len(data), at))
         written = os.write(self._file, data)
@@ -102,19 +107,20 @@ class LogParts:
         self._file = self._times = -1
 
     def _rotate(self) -> None:
-        older, new = self._older, f"{self._path}.new"
-        file = os.open(new, _FLAGS | os.O_TRUNC, 0o644)
+        new = f"{self._newest}.new"
+        file = self._open(new)
         try:
+            os.ftruncate(file, 0)
             dropped = self._dropped
-            with contextlib.suppress(FileNotFoundError):
-                dropped += older.stat().st_size - self._mark_bytes[0]
+            if (older_bytes := self._folder.size(self._older)) is not None:
+                dropped += older_bytes - self._mark_bytes[0]
             mark = f"[keepstep: {dropped} bytes dropped here]\n".encode() if dropped else b""
             head = os.write(file, mark)
-            Path(f"{older}{SUFFIX}").unlink(missing_ok=True)  # in this order, a part never lies beside the times of another
-            os.replace(self._path, older)
+            self._folder.remove(self._older + SUFFIX)  # in this order, a part never lies beside the times of another
+            self._folder.rename(self._newest, self._older)
             with contextlib.suppress(FileNotFoundError):
-                os.replace(f"{self._path}{SUFFIX}", f"{older}{SUFFIX}")
-            os.replace(new, self._path)
+                self._folder.rename(self._newest + SUFFIX, self._older + SUFFIX)
+            self._folder.rename(new, self._newest)
         except OSError:
             os.close(file)
             raise

@@ -5,10 +5,11 @@ We remove whole logs, the oldest first, but never the last two before the new ge
 
 from __future__ import annotations
 
-import os
-from collections.abc import Sequence
+import re
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from workers.checkpoint.storage import LocalFolder
 from workers.logs.parts import PART_BYTES
 from workers.logs.times import SUFFIX
 
@@ -18,17 +19,25 @@ GONE = f"[keepstep: this log was removed, because the logs of a rank may take {R
 
 def remove_old(home: Path, ranks: Sequence[int], generation: int) -> None:
     """Make room in the job's folder ``home`` for the logs of ``generation``. Raises OSError."""
-    folders = [f for f in home.glob("logs/a*/g*") if f.name[1:].isdecimal() and int(f.name[1:]) < generation]
-    folders.sort(key=lambda folder: int(folder.name[1:]), reverse=True)
+    earlier = [found for found in _list_generations(LocalFolder(home).child("logs")) if found[0] < generation]
+    earlier.sort(key=lambda found: found[0], reverse=True)
     for rank in ranks:
         remaining = RANK_BYTES - 2 * PART_BYTES
-        for log in (folder / f"rank-{rank}.log" for folder in folders):
-            others = [Path(f"{log}{end}") for end in (SUFFIX, f".1{SUFFIX}", ".1")]
-            size = sum(part.stat().st_size for part in (log, *others) if part.exists())
+        log = f"rank-{rank}.log"
+        others = [log + end for end in (SUFFIX, f".1{SUFFIX}", ".1")]
+        for _, folder in earlier:
+            size = sum(folder.size(name) or 0 for name in (log, *others))
             remaining -= size
             if remaining < 0 and size > len(GONE):
-                new = Path(f"{log}.new")
-                new.write_bytes(GONE)
+                with folder.open(f"{log}.new", "wb") as new:
+                    new.write(GONE)
                 for other in others:
-                    other.unlink(missing_ok=True)
-                os.replace(new, log)  # a new inode tells readers that the old log is gone
+                    folder.remove(other)
+                folder.rename(f"{log}.new", log)  # a new inode tells readers that the old log is gone
+
+
+def _list_generations(logs: LocalFolder) -> Iterator[tuple[int, LocalFolder]]:
+    for attempt in map(logs.child, logs.folders()):
+        for name in attempt.folders():
+            if re.fullmatch(r"g\d+", name):
+                yield int(name[1:]), attempt.child(name)

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.client.exposed_secrets import exposed
+from workers.system.descriptors import FOLDER_HANDLE, change_owner, closing
 
 PR_SET_DUMPABLE = 4
 NO_GROUP = 65534
@@ -95,12 +96,9 @@ def hand_over(folder: Path, account: pwd.struct_passwd) -> None:
     if shared:
         os.umask(0o007)
     folder.mkdir(mode=0o770 if shared else 0o700, exist_ok=True)
-    if folder.lstat().st_uid != account.pw_uid:
-        for _, folders, files, at in os.fwalk(folder, topdown=False):
-            for name in (*folders, *files):
-                with contextlib.suppress(FileNotFoundError):
-                    os.chown(name, account.pw_uid, -1, dir_fd=at, follow_symlinks=False)
-        os.chown(folder, account.pw_uid, -1, follow_symlinks=False)  # last, because it says that the rest is done
+    with closing(os.open(folder, FOLDER_HANDLE)) as handle:
+        if os.fstat(handle).st_uid != account.pw_uid:
+            change_owner(handle, account.pw_uid)
 
 
 def switch_to(account: pwd.struct_passwd) -> None:

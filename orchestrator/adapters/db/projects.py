@@ -36,6 +36,12 @@ class SqlProjects:
             found = [_PROJECT.validate_python(fields(PROJECTS, named(PROJECTS, columns))) for columns in connection.execute(_ALL)]
         return {DEFAULT_PROJECT: Project(DEFAULT_PROJECT)} | {project.name: project for project in found}
 
+    def of_job(self, job_id: str) -> Project | None:
+        """Return the project of a job; None if there is no such job."""
+        for (name,) in self._rows(select(JOBS.c.project).where(JOBS.c.id == job_id)):
+            return self.all().get(name, Project(name))
+        return None
+
     def save(self, project: Project, changed: Collection[str]) -> None:
         """Add a project, or write its ``changed`` fields."""
         with writing(self._engine) as connection:

@@ -14,6 +14,7 @@ from workers.checkpoint.storage import local_path, open_folder, unusable
 from workers.contract.agent_messages import Unfit
 from workers.contract.messages import CheckpointRecord
 from workers.system.background import Calls
+from workers.system.file_rights import FileUser, file_rights_of
 
 READERS = 4
 LISTING_S = 10.0  # the control loop waits for it when jobs end
@@ -33,18 +34,21 @@ class StoredCheckpoints:
         """Return why ``url`` cannot be used as storage, with the remedy; None: no problem found."""
         return self._answer(lambda: unusable(url), self._trials)
 
-    def inspect(self, url: str, world_size: int | None) -> int:
+    def inspect(self, url: str, world_size: int | None, user: FileUser | None) -> int:
         """Return the step of the checkpoint at ``url``. Raises FileNotFoundError if there is none, and ValueError if it is incomplete or
-        does not suit ``world_size`` ranks."""
+        does not suit ``world_size`` ranks. ``user``: whose rights to use; None: the server's."""
 
         def look() -> int | None:
             if local_path(url) is None and (problem := unusable(url)):
                 raise StateError(problem)
             try:
-                return catalog.inspect(url, world_size)
+                with file_rights_of(user):
+                    return catalog.inspect(url, world_size)
             except (FileNotFoundError, NotADirectoryError):
                 return None
             except PermissionError as error:
+                if user is not None:
+                    raise StateError(f"the job's Unix user may not read it ({error}); give user {user.uid} access") from error
                 raise StateError(f"the server may not read it ({error}); give the server and the nodes access") from error
 
         if (step := self._answer(look, self._trials, damage=ValueError)) is None:

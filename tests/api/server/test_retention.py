@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import threading
 import time
 import zipfile
@@ -132,7 +131,7 @@ def test_a_failed_folder_removal_is_reported_and_retried(yard: Yard, monkeypatch
     """An open file on a network drive, for instance, keeps its folder."""
     job_id = yard.ended_job(0)
     with monkeypatch.context() as held:
-        held.setattr(shutil, "rmtree", lambda *_, **__: None)
+        held.setattr(os, "rmdir", lambda *_, **__: None)
         refused = yard.server.http.delete(f"/api/v1/jobs/{job_id}")
         assert (refused.status_code, refused.json()["code"]) == (503, "unavailable")
         assert "KeepStep tries again every 10 minutes" in refused.json()["detail"]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import shutil
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -73,14 +72,14 @@ def test_a_pinned_one_outlives_retention(tmp_path: Path) -> None:
 
 def test_one_that_cannot_be_removed_keeps_no_other_and_is_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     free = threading.Event()
-    remove = shutil.rmtree
+    remove = os.rmdir
 
     def held(path: Path, *rest: object, **options: object) -> None:
         """An open file on a network drive, for instance, keeps its folder."""
         if free.is_set() or Path(path).name != folder_name(10, 1, 0):
             remove(path, *rest, **options)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(shutil, "rmtree", held)
+    monkeypatch.setattr(os, "rmdir", held)
 
     async def run() -> None:
         async with led(led_spec(tmp_path, every_steps=10, keep_last=2)) as group:

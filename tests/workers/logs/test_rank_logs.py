@@ -281,9 +281,13 @@ def size_of(path: Path) -> int:
     return path.stat().st_size if path.exists() else 0
 
 
-def test_a_full_disk_is_reported_once_and_training_continues(pump: LogPump, problems: Problems, tmp_path: Path) -> None:
+def test_a_full_disk_is_reported_once_and_training_continues(
+    pump: LogPump, problems: Problems, tmp_path: Path, limited: Callable[[int], None]
+) -> None:
     path = tmp_path / "rank-0.log"
-    path.symlink_to("/dev/full")
+    path.touch()
+    os.truncate(path, 1 << 30)
+    limited(1 << 30)
     fd = pump.open(0, path)
     for _ in range(20):
         write(fd, b"x" * 50_000)
@@ -292,7 +296,7 @@ def test_a_full_disk_is_reported_once_and_training_continues(pump: LogPump, prob
     os.close(fd)
     assert pump.drain(0).endswith("last words")
     assert pump.settle(20)
-    assert problems == [(0, f"cannot write the log of rank 0 to {path}: No space left on device; training continues without it")]
+    assert problems == [(0, f"cannot write the log of rank 0 to {path}: File too large; training continues without it")]
 
 
 @pytest.fixture
@@ -387,7 +391,7 @@ def test_a_part_that_cannot_be_made_costs_no_other_file(tmp_path: Path, monkeypa
     parts = log_parts.LogParts(tmp_path / "rank-0.log")
     parts.write(b"a" * 80, 0, 1)
     (tmp_path / "rank-0.log.new").mkdir()
-    with pytest.raises(IsADirectoryError):
+    with pytest.raises(OSError, match="not a plain file"):
         parts.write(b"b" * 80, 0, 1)
     (tmp_path / "rank-0.log.new").rmdir()
     parts.write(b"c" * 80, 0, 1)
