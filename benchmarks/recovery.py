@@ -2,7 +2,8 @@
 
 ``python benchmarks/recovery.py [--kills 5] [--ranks 2 4] [--systems api torchrun ...]``. Each system runs the same training on the same
 machine. It starts once and gets ``--starts`` submits; the kills hit the last one. All times come from the ranks' own logs. They depend on
-the machine, so compare only the ratios. With ``--fault node``, each kill hits all processes of the rank's node.
+the machine, so compare only the ratios. With ``--fault node``, each kill hits all processes of the rank's node. ``--unix-user``
+compares KeepStep with and without a Unix user instead, and needs root.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import tempfile
 import time
 from collections.abc import Iterable
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -102,6 +103,9 @@ def table(ranks: int, seen: dict[str, Measured], systems: dict[str, System] = SY
     if {"plain", "torchrun"} <= seen.keys():
         times = statistics.median(seen["torchrun"].starts) / statistics.median(seen["plain"].starts)
         lines += ["", f"Command to first step with the same script: KeepStep is {times:.1f} times as fast as torchrun (goal: 3)."]
+    if "isolated" in seen and seen["isolated"].costs:
+        times = statistics.median(seen["isolated"].recoveries) / statistics.median(seen["api"].recoveries)
+        lines += ["", f"Recovery with a Unix user takes {times:.2f} times as long as without one (goal: at most 1.2)."]
     return "\n".join(lines)
 
 
@@ -123,9 +127,13 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, nargs="+", default=[2, 4])
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS | LOSING_NODES)
     parser.add_argument("--fault", choices=FAULTS, default="rank")
+    parser.add_argument("--unix-user", action="store_true")
     parser.add_argument("--raw", type=Path, help="write all measurements to this file, as JSON")
     args = parser.parse_args()
     systems = FAULTS[args.fault]
+    if args.unix_user:
+        usual = systems["api"]
+        systems = {"api": usual, "isolated": replace(usual, name=f"{usual.name}, as a Unix user", unix_user=True)}
     if not set(args.systems or ()) <= systems.keys():
         parser.error(f"--systems: with --fault {args.fault}, choose from {', '.join(systems)}")
     end_in_order()
@@ -136,7 +144,7 @@ def main() -> None:
             with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder:
                 seen[key] = measure(systems[key], Path(folder), ranks, args.starts, args.kills, args.pause)
             print(f"{systems[key].name}, {ranks} ranks: {' '.join(f'{c.seconds:.3f}({c.again})' for c in seen[key].costs)}", flush=True)
-            if key in ("api", "free"):  # other scripts report no steps, so they have no phases
+            if key in ("api", "free", "isolated"):  # other scripts report no steps, so they have no phases
                 print(f"  {phases(seen[key])}", flush=True)
         print(f"\n{table(ranks, seen, systems)}\n", flush=True)
         raw[ranks] = {key: {"starts": m.starts, "costs": m.costs, "incidents": m.incidents} for key, m in seen.items()}

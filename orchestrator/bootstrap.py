@@ -26,6 +26,7 @@ from orchestrator.adapters.storage.home import require_home
 from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.group_spec import Roots, bundle_url, roots, storage_url
+from orchestrator.core.isolation import DEFAULT_UIDS
 from orchestrator.core.lease import Lease, foreign
 from orchestrator.core.model import Job
 from orchestrator.core.scheduling.contenders import Rules
@@ -51,6 +52,7 @@ from orchestrator.notices.courier import Courier
 from orchestrator.notices.targets import Targets
 from orchestrator.people.job_users import JobUsers
 from orchestrator.people.ownership import Ownership
+from orchestrator.people.project_users import ProjectUsers
 from orchestrator.people.projects import Projects
 from orchestrator.people.users import Users
 from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes
@@ -137,6 +139,7 @@ def assemble(
     rules: Rules | None = None,
     closed: Sequence[str] = (),
     webhook_url: str | None = None,
+    uids: range = DEFAULT_UIDS,
 ) -> Control:
     """Create a server's parts without starting them. ``wake``: starts the next reconciler pass. ``cluster``: name of the Ray cluster.
     ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer. ``closed``: see Service."""
@@ -149,19 +152,21 @@ def assemble(
 
     stored, costs = StoredCheckpoints(), costs or Costs(store, clock)
     inventory = Inventory(store, stored, folder_of)
+    unix_users = ProjectUsers(store, places, uids)
     service = Service(
         store, groups, nodes, clock, wake,
         secrets=secrets, bundle_exists=bundles.exists, stored=stored, inventory=inventory, folder_of=folder_of,
         bundle_url=lambda sha256: bundle_url(sha256, places),
         bundle_files=bundles.list_files,
+        choose_user=unix_users.choose_user,
         inputs=InputChecks(places, one_machine=not ranks_may_outlive_ray), rules=rules, closed=(storage, *closed), costs=costs,
     )  # fmt: skip
     leadership = Leadership(leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole)
-    projects = Projects(store, wake, places)
+    projects = Projects(store, wake, places, unix_users)
     reconciler = Reconciler(
         store, groups, nodes, clock, places, wake, leadership, secrets, inventory.settle,
         ranks_may_outlive_ray=ranks_may_outlive_ray, node_pass=NodePass(store.nodes, monitors, clock, wake), rules=rules,
-        with_user=projects.with_user, cost_pass=CostPass(store.limits, costs),
+        with_user=unix_users.with_user, cost_pass=CostPass(store.limits, costs),
     )  # fmt: skip
     measurements = Measurements(store, costs, folder_of)
     sets = Reports(store, costs, measurements), SetLoop(store, service, measurements, costs, clock, lambda: leadership.fence, wake)
@@ -214,7 +219,7 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
         control = assemble(
             store, cluster, cluster, clock, settings.storage, wake, leases, place, keys,
             sole=sole, ranks_may_outlive_ray=settings.ray_address is not None, monitors=monitors_of(cluster, settings),
-            costs=Costs(store, clock, settings.prices, settings.currency), rules=settings.rules,
+            costs=Costs(store, clock, settings.prices, settings.currency), rules=settings.rules, uids=settings.uids,
             closed=[str(settings.state_dir), "/proc", "/dev"],
             webhook_url=settings.webhook_url.get_secret_value() if settings.webhook_url else None,
         )  # fmt: skip

@@ -21,6 +21,7 @@ from keepstep.client.errors import SettingsError
 from keepstep.client.exposed_secrets import has_url_secret
 from keepstep.client.finding import TOKEN_FILE, state_folder, stored_token
 from keepstep.frameworks.registry import WARMABLE
+from orchestrator.core.isolation import DEFAULT_UIDS
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.scheduling.contenders import Order, Rules
 from orchestrator.core.spec_sections import HOUR, NO_PASSWORD
@@ -106,6 +107,18 @@ class Settings(BaseSettings):
             raise ValueError("oidc_issuer, oidc_client_id and oidc_client_secret belong together; set all three")
         return self
 
+    project_uids: str = Field(f"{DEFAULT_UIDS[0]}-{DEFAULT_UIDS[-1]}", description="range of the user and group ids that projects get")
+
+    @field_validator("project_uids")
+    @classmethod
+    def _usable(cls, text: str) -> str:
+        _parse_uids(text)
+        return text
+
+    @property
+    def uids(self) -> range:
+        return _parse_uids(self.project_uids)
+
     warm_frameworks: str = Field("all", description="frameworks that nodes keep imported: all, off, or names with commas between them")
 
     @field_validator("warm_frameworks")
@@ -145,6 +158,14 @@ class Settings(BaseSettings):
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         folder = init_settings()["state_dir"]
         return init_settings, env_settings, TomlConfigSettingsSource(settings_cls, toml_file=Path(folder) / CONFIG_FILE)
+
+
+def _parse_uids(text: str) -> range:
+    match = re.fullmatch(r"([0-9]+)-([0-9]+)", text)
+    uids = range(int(match[1]), int(match[2]) + 1) if match else range(0)
+    if not uids or uids[0] < 1000 or uids[-1] >= 2**31 or 65534 in uids or 65535 in uids:
+        raise ValueError("must be FIRST-LAST within 1000-65533 or 65536-2147483647, such as 50000-59999")
+    return uids
 
 
 def _frameworks(text: str) -> tuple[str, ...]:

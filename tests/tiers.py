@@ -37,6 +37,7 @@ class Suite:
     markers: str
     arguments: Sequence[str]
     environment_suffix: str = ""
+    options: Sequence[str] = ()  # unlike the arguments, these also apply to second runs
 
 
 TIERS = {
@@ -55,6 +56,7 @@ TIERS = {
         Suite("newest-stacks", "not promise", ["tests/stacks"], "-newest"),
         Suite("oldest-stacks", "", ["tests/stacks"], "-oldest"),
         Suite("cluster", EXHAUSTIVE, NEED_ALL_CORES),
+        Suite("unix-users", f"not ({EXHAUSTIVE})", ["tests/cluster"], options=["--unix-users"]),
     ),
 }
 
@@ -71,7 +73,7 @@ def run_suite(suite: Suite, options: Sequence[str], second_runs: Path) -> Outcom
     A collection error, a crashed worker and a run that ends early get no second run.
     """
     python = f"{sys.prefix}{suite.environment_suffix}/bin/python"
-    command = [python, "-m", "pytest", "-p", "tests.outcomes", "-rfEs", "-m", suite.markers, *options]
+    command = [python, "-m", "pytest", "-p", "tests.outcomes", "-rfEs", "-m", suite.markers, *suite.options, *options]
     with tempfile.NamedTemporaryFile("r", prefix="keepstep-failures-") as failures:
         status = subprocess.call([*command, f"--failures={failures.name}", *suite.arguments])
         failed = failures.read().splitlines()

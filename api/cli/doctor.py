@@ -29,7 +29,8 @@ from orchestrator import maintenance, state_folder
 from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.adapters.ray.existing import check_reachable
 from orchestrator.adapters.storage import access
-from orchestrator.core.isolation import isolation_gaps
+from orchestrator.adapters.storage.access import inspect_isolation
+from orchestrator.core.isolation import isolation_gaps, shared_projects
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.settings import Settings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
@@ -213,16 +214,18 @@ def _isolation(settings: Settings) -> str:
         projects, users = maintenance.people(settings)
     except Unavailable:
         return "unknown until the database answers"
-    if gaps := isolation_gaps(projects, users, local_path(settings.storage) is None):
+    if gaps := isolation_gaps(projects, users, inspect_isolation(settings.storage)):
         raise Problem(". ".join(gaps), "see “Keep jobs apart” in the guide “Share a cluster”")
-    if not (names := sorted({project.unix_user for project in projects if project.unix_user})):
-        return "only admins can run jobs, so they all run as the user of Ray"
+    shared = shared_projects(projects, users)
+    names = [project.name for project in projects if project.unix_user or project in shared]
+    if not names:
+        return "only admins can run jobs"
     if settings.ray_address is None:  # else other machines run them, and each job says what is missing there
         if os.geteuid() != 0:
             raise Problem("the built-in cluster cannot switch to the Unix users of projects", "run `keepstep up` as root")
         if (problem := memory_limits.problem()) is not None:
             raise Problem(f"memory_gb is not enforced: {problem}", "let this process create cgroups")
-    return f"jobs run as {', '.join(names)}"
+    return f"these projects have their own Unix users: {', '.join(names)}"
 
 
 def _server(settings: Settings) -> str:

@@ -32,17 +32,25 @@ class KeepStep:
     runtime: Mapping[str, Any] | None = None
     memory_gb: int = 1
     gpus_per_node: int = 0
+    unix_user: bool = False
 
     @contextmanager
     def up(self, folder: Path) -> Iterator[Service]:
+        env = environment()
+        if self.unix_user:
+            folder.parent.chmod(0o711)
+            env |= {"KEEPSTEP_STORAGE": f"{folder}-storage", "KEEPSTEP_NODE_CACHE": f"{folder}-cache"}
+        folder.chmod(0o700)
         with (folder / "output").open("w") as output:
             command = [*KEEPSTEP, "up", "--nodes", str(self.nodes + bool(self.extra_node)), "--port", "0", "--state-dir", str(folder)]
             command += ["--gpus-per-node", str(self.gpus_per_node)]
-            with program(*command, env=environment(), output=output):
+            with program(*command, env=env, output=output):
                 try:
                     record = folder / "server.json"
                     wait_for(record.exists, START_LIMIT_S, "keepstep up")
                     client = Client(json.loads(record.read_text())["address"], (folder / "token").read_text().strip())
+                    if self.unix_user and (warning := client.add_user("ann", "submitter")["warning"]):
+                        raise RuntimeError(warning)
                     yield _Server(client, folder, self)
                     client.close()
                 finally:
@@ -55,6 +63,8 @@ class _Server:
 
     @contextmanager
     def submit(self, folder: Path, ranks: int) -> Iterator[Job]:
+        if self._system.unix_user:
+            folder.chmod(0o1777)  # the ranks log their steps here
         spec = folder / "job.json"
         spec.write_text(json.dumps(self._spec(folder, ranks)))
         at = time.time()

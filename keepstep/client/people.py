@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 from keepstep.client.base import PAGE, BaseClient, path_of
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import AuditEntry, NewToken, NewUser, Preemption, Project, Token, User
+    from keepstep.client.answers import AuditEntry, ChangedUser, NewToken, NewUser, Preemption, Project, Token, User
 
 
 class PeopleClient(BaseClient):
@@ -25,9 +25,9 @@ class PeopleClient(BaseClient):
         """Add a user. The answer has their first token, which expires after ``days``."""
         return cast("NewUser", self._server.post("/users", {"name": name, "role": role, "projects": [*projects], "days": days}))
 
-    def change_user(self, name: str, role: str | None = None, projects: Sequence[str] = ()) -> User:
+    def change_user(self, name: str, role: str | None = None, projects: Sequence[str] = ()) -> ChangedUser:
         """Change a user's role, or replace their projects."""
-        return cast("User", self._server.post(path_of("users", name), {"role": role, "projects": [*projects]}))
+        return cast("ChangedUser", self._server.post(path_of("users", name), {"role": role, "projects": [*projects]}))
 
     def remove_user(self, name: str) -> None:
         self._server.delete(path_of("users", name))

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 
 from orchestrator.core.ledger.periods import Period
 from orchestrator.core.model import Attempt, Event, Job
-from orchestrator.core.projects import DEFAULT_PROJECT
 from orchestrator.core.scheduling.demand import Demand
 from orchestrator.core.states import JobState
 from workers.contract.group_spec import GroupSpec
@@ -19,7 +18,6 @@ class CreateGroup:
 
     spec: GroupSpec
     secrets: tuple[str, ...] = ()
-    project: str = DEFAULT_PROJECT
 
 
 @dataclass(frozen=True)

@@ -46,7 +46,7 @@ def bundle_url(sha256: str, roots: Roots) -> str:
 
 def creation(job: Job, attempt: Attempt, roots: Roots) -> CreateGroup:
     """Return the action that creates the group of ``attempt``, the newest one of ``job``."""
-    return CreateGroup(group_spec(job, attempt, roots), tuple(job.spec.secrets), job.project)
+    return CreateGroup(group_spec(job, attempt, roots), tuple(job.spec.secrets))
 
 
 def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:

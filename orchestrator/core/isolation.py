@@ -1,30 +1,57 @@
-"""Says where jobs are not kept apart. PURE."""
+"""Says which projects need a Unix user, and where jobs are not kept apart. PURE."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from orchestrator.core.access import ALL_PROJECTS, User, UserRole
 from orchestrator.core.projects import Project
 
+# Above the defaults of useradd's subordinate ids, systemd's containers, FreeIPA and SSSD.
+DEFAULT_UIDS = range(2_010_000_000, 2_100_000_000)
 
-def isolation_gaps(projects: Sequence[Project], users: Sequence[User], object_store: bool) -> list[str]:
-    """Return one sentence for each gap that someone other than an admin could use. A person alone has none."""
+
+@dataclass(frozen=True)
+class IsolationSupport:
+    """What an installation offers. ``obstacles``: why a Unix user cannot run jobs there, each with its remedy."""
+
+    switches_users: bool
+    object_store: bool = False
+    obstacles: tuple[str, ...] = ()
+
+
+def shared_projects(projects: Sequence[Project], users: Sequence[User]) -> list[Project]:
+    """Return the projects in which someone other than an admin may run jobs."""
     joined = {name for user in users if user.role in (UserRole.SUBMITTER, UserRole.OPERATOR) for name in user.projects}
-    used = [project for project in projects if project.name in joined or ALL_PROJECTS in joined]
+    return [project for project in projects if project.name in joined or ALL_PROJECTS in joined]
+
+
+def isolation_gaps(projects: Sequence[Project], users: Sequence[User], support: IsolationSupport) -> list[str]:
+    """Return a text for each gap that affects one of the ``users`` who is not an admin. A person alone has none."""
+    shared = shared_projects(projects, users)
+    exposed = [project for project in shared if not support.switches_users and project.unix_user is None]
+    isolated = [project for project in shared if project not in exposed]
     gaps = []
-    if shared := [project.name for project in used if project.unix_user is None]:
+    if exposed:
         gaps.append(
-            f"Jobs of {_names(shared)} run as the user of Ray, so whoever submits there can read the tokens and all jobs' files and "
-            "secrets. Run `keepstep project set NAME --unix-user USER`"
+            f"Jobs of {_names(exposed)} run as the user of Ray, because KeepStep does not run as root. Whoever submits there can read "
+            "the admin's token, and read, change and delete all jobs' files and secrets. To keep jobs apart, run KeepStep as root"
         )
-    for user in sorted({project.unix_user for project in used if project.unix_user}):
-        if len(names := [project.name for project in projects if project.unix_user == user]) > 1:
-            gaps.append(f"Jobs of {_names(names)} all run as {user}, so they can read each other's files and secrets. Give each its own")
-    if object_store and len(shared) < len(used):
-        gaps.append("The storage is an object store, so only its own rules keep projects apart. Give each Unix user its own login there")
+    for user in sorted({project.unix_user for project in shared if project.unix_user}):
+        together = [project for project in projects if project.unix_user == user]
+        if len(together) > 1:
+            gaps.append(f"Jobs of {_names(together)} all run as {user}, so they can read each other's files and secrets. Give each its own")
+    if isolated:
+        gaps += [f"Jobs of {_names(isolated)} will fail, because {obstacle}" for obstacle in support.obstacles]
+    if isolated and support.object_store:
+        gaps.append(
+            "The storage is an object store, so only its own rules keep projects apart, and their jobs do not get the nodes' login. "
+            "Give each project a `--unix-user` with its own login there"
+        )
     return gaps
 
 
-def _names(projects: Sequence[str]) -> str:
-    return f"{'project' if len(projects) == 1 else 'the projects'} {', '.join(projects)}"
+def _names(projects: Sequence[Project]) -> str:
+    names = ", ".join(project.name for project in projects)
+    return f"project {names}" if len(projects) == 1 else f"the projects {names}"

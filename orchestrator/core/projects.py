@@ -16,7 +16,7 @@ class Project:
     """``quota``: guaranteed GPUs by type; empty: it has none. ``limit``: most GPUs at a time, including borrowed ones.
 
     ``weight``: its share of idle GPUs among the borrowers. ``paths``: the only folders and buckets that its jobs may name;
-    empty: all that are no other project's. ``unix_user``: who its jobs run as; None: the user of the node's Ray."""
+    empty: all that are no other project's. ``unix_user``: the account that its jobs run as; None: they use ``uid``."""
 
     name: str
     quota: dict[str, int] = field(default_factory=dict)
@@ -25,6 +25,7 @@ class Project:
     paths: tuple[str, ...] = ()
     unix_user: str | None = None
     cost_limit: CostLimit | None = None  # per month
+    uid: int | None = None  # None until someone other than an admin may run code in it
 
     def quota_name(self, gpu_type: str) -> str:
         """Return the key of ``quota`` that a node's GPUs count against: the longest name that matches."""

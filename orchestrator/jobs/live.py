@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from keepstep.reasons import EventReason
+from orchestrator.core.access import Permission
 from orchestrator.core.model import Event, Job
 from orchestrator.core.states import JobState
 from orchestrator.errors import NotFound, Refused
@@ -45,8 +46,9 @@ class Live:
         job, token = self._running(ref), secrets.token_hex(16)
         if rank >= job.spec.resources.world_size:
             raise Refused("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {job.spec.resources.world_size - 1}, not {rank}")
+        by_admin = self._service.principal.may(Permission.ADMINISTER)
         with _refusing(lambda why: Refused("exec_not_possible", why)):
-            node, masked = self._groups.open_exec(job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal))
+            node, masked = self._groups.open_exec(job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal, by_admin))
         what = f"ran a command beside rank {rank}: {masked[:RECORDED]}" if command else f"opened a shell beside rank {rank}"
         text = f"{self._service.principal.who} {what}" + (f" ({len(masked) - RECORDED} more characters)" if len(masked) > RECORDED else "")
         self._service.note(job, Event(job.id, self._clock.now(), str(EventReason.EXEC_STARTED), text, attempt=job.attempt, rank=rank))

@@ -88,6 +88,7 @@ class Service(OnBehalf):
         rules: Rules | None = None,
         closed: Sequence[str] = (),
         new_id: Callable[[], str] | None = None,
+        choose_user: Callable[[Job], object] = lambda job: None,
     ) -> None:
         self._store, self._groups, self._clock, self._wake = store, groups, clock, wake
         self._observer = Observer(store, groups, nodes, secrets, rules or Rules())
@@ -97,6 +98,7 @@ class Service(OnBehalf):
         self._stored, self._inventory = stored, inventory
         self._folder_of, self._inputs = folder_of, inputs
         self._new_id = new_id or new_job_id
+        self._choose_user = choose_user
         self._planning = threading.Lock()
         self._known_nodes, self._costs = KnownNodes(store, clock), costs or Costs(store, clock)
 
@@ -199,6 +201,8 @@ class Service(OnBehalf):
         key = key and (key if self.principal.token is None else f"{self.principal.user} {key}")  # keys have no spaces
         for spec in _with_rivals(job.spec):
             self._ownership.used_by(spec, job.project)
+        if job.parent is not None:
+            self._choose_user(job)  # now, because the parent shows who wrote the code, and it may be deleted soon
         unfit = self._known_nodes.never_fit(job.spec.resources)
         try:
             saved, created = self._store.add_job(job, event, key, asked, sealed)

@@ -21,7 +21,7 @@ from workers.contract.group_spec import GroupSpec
 
 _log = logging.getLogger(__name__)
 Key = tuple[str, int]
-WithUser = Callable[[GroupSpec, str], GroupSpec]  # adds the Unix user of a project
+WithUser = Callable[[GroupSpec], GroupSpec]  # adds the Unix user of the job's project
 Submit = Callable[[Callable[[], bool]], "Future[bool]"]
 
 
@@ -88,8 +88,8 @@ class Executor:
         """Carry out an action. Return False if it is not complete."""
         fence = self._require()  # the lease may have ended while the action waited for a thread
         match action:
-            case CreateGroup(spec, names, project):
-                self._groups.create(self._with_user(spec, project), self._secrets.of(spec.job_id, names), fence)
+            case CreateGroup(spec, names):
+                self._groups.create(self._with_user(spec), self._secrets.of(spec.job_id, names), fence)
             case GrantNodes(spec, grant):
                 self._groups.grant(spec, grant, fence)
             case EndGroup(job_id, attempt, grace_s, save):

@@ -80,7 +80,7 @@ class Reconciler:
         monotonic: Callable[[], float] = time.monotonic,
         node_pass: NodePass | None = None,
         rules: Rules | None = None,
-        with_user: WithUser = lambda spec, _: spec,
+        with_user: WithUser = lambda spec: spec,
         cost_pass: CostPass | None = None,
     ) -> None:
         """``settle``, ``submit``, ``with_user``: see Executor. ``ranks_may_outlive_ray``: see Observer. ``node_pass``: None: no rules."""

@@ -6,23 +6,21 @@ import json
 import threading
 from collections import Counter
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
 from keepstep.reasons import EventReason
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.storage.access import open_passages, share_by_name
-from orchestrator.core.access import AuditEntry
+from orchestrator.adapters.storage.access import inspect_isolation, open_passages
+from orchestrator.core.access import AuditEntry, User
 from orchestrator.core.cost_limits import CostLimit
 from orchestrator.core.group_spec import Roots
 from orchestrator.core.isolation import isolation_gaps
 from orchestrator.core.projects import DEFAULT_PROJECT, Project
 from orchestrator.core.states import JobState
 from orchestrator.errors import NotFound, Refused
+from orchestrator.people.project_users import ProjectUsers
 from orchestrator.principal import OnBehalf
-from workers.checkpoint.storage import local_path
-from workers.contract.group_spec import GroupSpec, UnixUser
 
 
 @dataclass(frozen=True)
@@ -49,8 +47,8 @@ class ProjectView:
 class Projects(OnBehalf):
     """Everyone may read these figures, because they explain why jobs wait. Every method can raise Unavailable."""
 
-    def __init__(self, store: SqlStore, wake: threading.Event, roots: Roots) -> None:
-        self._store, self._wake, self._roots = store, wake, roots
+    def __init__(self, store: SqlStore, wake: threading.Event, roots: Roots, unix_users: ProjectUsers) -> None:
+        self._store, self._wake, self._unix_users = store, wake, unix_users
         self._storage = roots.jobs.rpartition("/")[0]
 
     def all(self) -> list[ProjectView]:
@@ -88,6 +86,7 @@ class Projects(OnBehalf):
         if changes.get("unix_user"):
             self._prepare_for(project)
         self._store.projects.save(project, changes)
+        self._unix_users.assign_uids()
         self._wake.set()
         return self.one(name)
 
@@ -99,21 +98,16 @@ class Projects(OnBehalf):
         except OSError as error:
             raise Refused("cannot_isolate", str(error), "unix_user") from error
 
-    def with_user(self, spec: GroupSpec, name: str) -> GroupSpec:
-        """Return the spec with the Unix user of a project, and let that user read the job's code and uploads."""
-        if (project := self._store.projects.all().get(name)) is None or project.unix_user is None:
-            return spec
-        with suppress(OSError):  # the job then fails with the path that it cannot open
-            open_passages(self._storage)
-            for url in filter(None, (spec.bundle_url, *(given.url for given in spec.inputs if given.kind == "upload"))):
-                share_by_name(url)
-        in_storage = spec.storage_url == f"{self._roots.jobs}/{spec.job_id}" and local_path(spec.storage_url) is not None
-        return replace(spec, unix_user=UnixUser(project.unix_user, in_storage))
+    def isolate_member(self, user: User) -> str:
+        """Give the projects of a new or changed user their uids. Return a warning about this user's jobs, or an empty text."""
+        self._unix_users.assign_uids()
+        projects = list(self._store.projects.all().values())
+        return ". ".join(isolation_gaps(projects, [user], inspect_isolation(self._storage)))
 
     def isolation_gaps(self) -> list[str]:
         """Return one sentence for each way in which jobs are not kept apart."""
         projects = list(self._store.projects.all().values())
-        gaps = isolation_gaps(projects, self._store.people.users(), local_path(self._storage) is None)
+        gaps = isolation_gaps(projects, self._store.people.users(), inspect_isolation(self._storage))
         if jobs := self._store.projects.jobs_without_memory_limit():
             gaps.append(f"Some nodes cannot enforce `memory_gb`. The events of {', '.join(jobs)} say why")
         return gaps

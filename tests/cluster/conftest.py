@@ -9,9 +9,11 @@ import io
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 import zipfile
 from collections.abc import Callable, Iterator
@@ -26,6 +28,7 @@ import pytest
 
 from tests.machine_speed import stretch_by_load
 from tests.orchestrator.store.conftest import postgres  # noqa: F401, a fixture for here too
+from tests.users import needs_root, readable_python
 from workers.system.processes import AGENT_MARK, SHARED
 
 SCRIPTS = Path(__file__).parent / "scripts"
@@ -58,6 +61,7 @@ class Server:
         self.storage, self.nodes, self.gpus = state_dir / "storage", nodes, gpus
         self.process: subprocess.Popen[bytes] | None = None
         self.http = httpx.Client()
+        self.prefix: tuple[str, ...] = ()  # of the command that starts it
 
     def up(self, program: tuple[str, ...] = AS_MODULE, port: int = 0, with_size: bool = True) -> None:
         env = {k: v for k, v in os.environ.items() if not k.startswith(("KEEPSTEP_", "RAY_"))} | self.settings
@@ -66,7 +70,7 @@ class Server:
         gpus = ["--gpus-per-node", str(self.gpus)] if self.gpus else []
         size = ["--nodes", str(self.nodes), *gpus] if with_size else []
         self.process = subprocess.Popen(
-            [*program, "up", *size, "--port", str(port), "--state-dir", str(self.state_dir)],
+            [*self.prefix, *program, "up", *size, "--port", str(port), "--state-dir", str(self.state_dir)],
             stdout=log,
             stderr=log,
             env=env,
@@ -130,6 +134,11 @@ class Server:
 
     def post(self, path: str, body: Any = None) -> httpx.Response:
         return self.http.post(f"/api/v1{path}", json=body)
+
+    def add_submitter(self, name: str, project: str) -> str:
+        """Return the new user's token."""
+        answer = self.post("/users", {"name": name, "role": "submitter", "projects": [project]})
+        return str(answer.raise_for_status().json()["token"])
 
     def cluster_id(self) -> str:
         """In the environment of every process of the cluster."""
@@ -336,16 +345,57 @@ def running(state_dir: Path, nodes: int = 2, gpus: int = 0, **settings: str) -> 
         server.down(force=True)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+@contextmanager
+def running_for_users(state_dir: Path, nodes: int = 2, **settings: str) -> Iterator[Server]:
+    """Like ``running``, with a Python, a storage and a cache that the Unix users of projects can reach."""
+    (state_dir / "health.toml").write_text(MONITORS_ON_DEMAND)
+    with tempfile.TemporaryDirectory(prefix="keepstep-storage-", dir="/tmp") as folder:
+        Path(folder).chmod(0o711)
+        server = Server(state_dir, nodes=nodes, KEEPSTEP_STORAGE=f"{folder}/storage", KEEPSTEP_NODE_CACHE=f"{folder}/cache", **settings)
+        server.storage = Path(folder, "storage")
+        server.prefix = readable_python(Path(folder, "empty"))
+        try:
+            server.up()
+            yield server
+        finally:
+            server.down(force=True)
+            for home in Path(folder).glob("cache-home.*"):
+                for links in Path("/tmp").glob(f"keepstep-0*{home.suffix}"):
+                    shutil.rmtree(links)
+
+
+def uses_shared_cluster(item: pytest.Item) -> bool:
+    return "shared" in getattr(item, "fixturenames", ())
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Run the tests of the shared cluster last, so that it never runs beside another one."""
-    items.sort(key=lambda item: "shared" in getattr(item, "fixturenames", ()))
+    items.sort(key=uses_shared_cluster)
+    if config.getoption("--unix-users"):
+        items[:] = filter(uses_shared_cluster, items)
+        for item in items:
+            item.add_marker(needs_root)
 
 
 @pytest.fixture(scope="session")
-def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+def shared(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Iterator[Server]:
     """For fixtures that outlive a test. Tests use ``server``. A core costs 1 per second."""
-    with running(tmp_path_factory.mktemp("server"), nodes=3, KEEPSTEP_PRICES='[{"cpu_hour": 3600}]') as server:
+    with_users = pytestconfig.getoption("--unix-users")
+    start = running_for_users if with_users else running
+    with start(tmp_path_factory.mktemp("server"), nodes=3, KEEPSTEP_PRICES='[{"cpu_hour": 3600}]') as server:
+        if with_users:
+            server.add_submitter("ann", "*")
         yield server
+
+
+@pytest.fixture
+def tmp_path(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
+    """With ``--unix-users``, a folder in which jobs can read and write too."""
+    if not request.config.getoption("--unix-users"):
+        return tmp_path
+    folder: Path = request.getfixturevalue("open_place")
+    folder.chmod(0o777)
+    return folder
 
 
 @pytest.fixture

@@ -72,7 +72,7 @@ def test_a_job_without_a_file_can_be_inspected(server: Server, tmp_path: Path) -
         with client.exec(job, ["sh", "-c", "echo $$ > pid; echo; exec sleep 600"]) as running:
             output = running.output()
             next(output)
-            pid = int(next(server.state_dir.glob(f"storage/jobs/{job}/work/pid")).read_text())
+            pid = int(next(server.storage.glob(f"jobs/{job}/work/pid")).read_text())
             client.cancel(job, force=True)
             client.wait(job)
             assert os_state(pid) in (None, "Z")

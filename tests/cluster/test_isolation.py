@@ -1,4 +1,4 @@
-"""Jobs of projects with Unix users: they train as usual, and a hostile one gets nothing. The users are two that every Linux has."""
+"""Jobs of projects with Unix users: they train as usual, and a hostile one gets nothing."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import json
 import os
 import pwd
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,48 +14,41 @@ import psutil
 import pytest
 
 from keepstep.client.client import Client
-from tests.cluster.conftest import KEEPSTEP, MONITORS_ON_DEMAND, SCRIPTS, Job, Server, agent_of, kill, wait_for
+from keepstep.snapshot.cgroups import memory_folder
+from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server, agent_of, kill, running_for_users, wait_for
 from tests.users import needs_root
 from workers.system import memory_limits
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, needs_root]
-USERS = {"vision": "daemon", "speech": "bin"}
 SECRET = "the-secret-of-project-vision"
 OF_ROOT = "a-login-of-the-node"
 SHOWS_VARIABLES = "import json, os; open('variables-' + os.environ['RANK'], 'w').write(json.dumps(dict(os.environ)))\n"
-OPEN_UP = 'while [ "$1" != -- ]; do mount -t overlay overlay -o "lowerdir=$0:$1" "$1" || exit; shift; done; shift; exec "$@"'
-
-
-def readable_python(empty: Path) -> tuple[str, ...]:
-    """Return the start of a command for which all users can reach Python and KeepStep, even if these are in root's home."""
-    needed = [Path(path).resolve() for path in (sys.base_prefix, sys.prefix, __file__)]
-    closed = sorted({str(above) for path in needed for above in path.parents if not above.stat().st_mode & 0o001})
-    empty.mkdir()
-    empty.chmod(0o755)
-    prefix = ("unshare", "--mount", "sh", "-c", OPEN_UP, str(empty), *closed, "--") if closed else ()
-    if subprocess.call([*prefix, "true"]):
-        pytest.skip(f"other users cannot enter {closed}, and this test cannot mount over that")
-    return prefix
+SMALL = {"framework": "plain", "checkpoint": {}, "resources": {"nodes": 1, "cpus_per_node": 0.25}}
+SHOWS_USER = """
+import getpass, os
+assert os.access(os.environ["HOME"], os.W_OK)
+print(os.getuid(), getpass.getuser(), os.access(os.environ["FILE"], os.R_OK))
+"""
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    state = tmp_path_factory.mktemp("isolated")
-    prefix = readable_python(state.with_name("empty"))
-    (state / "health.toml").write_text(MONITORS_ON_DEMAND)
-    with tempfile.TemporaryDirectory(prefix="keepstep-storage-", dir="/tmp") as storage:
-        Path(storage).chmod(0o711)
-        server = Server(state, KEEPSTEP_STORAGE=f"{storage}/storage", KEEPSTEP_NODE_CACHE=f"{storage}/cache", HF_TOKEN=OF_ROOT)
-        server.storage = Path(storage, "storage")
-        try:
-            server.up((*prefix, KEEPSTEP))
-            for project, user in USERS.items():
-                server.post(f"/projects/{project}", {"unix_user": user}).raise_for_status()
-            cluster = server.cluster_id()
-            yield server
-        finally:
-            server.down(force=True)
+    """The project vision has an automatic user, and speech one that every Linux has."""
+    with running_for_users(tmp_path_factory.mktemp("isolated"), HF_TOKEN=OF_ROOT) as server:
+        server.add_submitter("ann", "vision")
+        server.add_submitter("bob", "speech")
+        server.post("/projects/speech", {"unix_user": "bin"}).raise_for_status()
+        cluster = server.cluster_id()
+        yield server
     assert not [path for top in ("/dev/shm", tempfile.gettempdir()) for path in Path(top).glob(f"ks-{cluster}*")]
+
+
+def uid_of(site: Server, project: str) -> int:
+    return next(found["uid"] for found in site.get("/projects")["items"] if found["name"] == project)
+
+
+def warm_launcher_of(job: Job) -> psutil.Process:
+    return psutil.Process(job.pid(0)).parents()[2]
 
 
 def targets(site: Server, victim: Job) -> dict[str, object]:
@@ -64,10 +56,11 @@ def targets(site: Server, victim: Job) -> dict[str, object]:
     env, cluster = json.loads((victim.home / "work/variables-0").read_text()), json.loads((site.state_dir / "cluster.json").read_text())
     checkpoint = next(victim.home.rglob("manifest.json"))
     own = [site.state_dir / "token", site.state_dir / "cluster.json", cluster["temp_dir"], site.storage / "bundles"]
+    warm = warm_launcher_of(victim)
     return {
-        "files": [str(path) for path in (*own, victim.home, checkpoint, env["KEEPSTEP_SHM"], env["TMPDIR"])],
+        "files": [str(path) for path in (*own, victim.home, checkpoint, warm.cwd(), env["HOME"], env["KEEPSTEP_SHM"], env["TMPDIR"])],
         "secrets": [SECRET, OF_ROOT, cluster["token"], (site.state_dir / "token").read_text().strip(), env["KEEPSTEP_STORE_SECRET"]],
-        "pids": [rank.pid, agent_of(rank.pid).pid, *victim.actors("Coordinator")],
+        "pids": [rank.pid, warm.pid, agent_of(rank.pid).pid, *victim.actors("Coordinator")],
         "store": [env["MASTER_ADDR"], int(env["MASTER_PORT"])],
         "cgroup": f"{memory_limits.parent()}/cgroup.procs",
     }
@@ -83,15 +76,19 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     script = {"train.py": SHOWS_VARIABLES + (SCRIPTS / "trains.py").read_text()}
     victim = site.submit(script, project="vision", secrets={"KEY": SECRET}, resources=resources, env={"STEP_S": "0.1"})
     wait_for("a checkpoint", lambda: victim.items("checkpoints"), 180)
-    uid, client = pwd.getpwnam("daemon").pw_uid, Client(state_dir=site.state_dir)
-    everyone = [victim.pid(0), victim.pid(1), *victim.actors("Agent"), *victim.actors("Coordinator")]
+    uid, client = uid_of(site, "vision"), Client(state_dir=site.state_dir)
+    warm = warm_launcher_of(victim)
+    everyone = [warm.pid, victim.pid(0), victim.pid(1), *victim.actors("Agent"), *victim.actors("Coordinator")]
     assert {psutil.Process(pid).uids() for pid in everyone} == {(uid, uid, uid)}
-    command = [KEEPSTEP, "exec", "--state-dir", str(site.state_dir), victim.id, "--", "id", "-un"]
-    assert subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True) == "daemon\n"
+    command = [KEEPSTEP, "exec", "--state-dir", str(site.state_dir), victim.id, "--", "id", "-u"]
+    assert subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True) == f"{uid}\n"
+    assert "ColdStart" not in victim.reasons()
+    if memory_limits.problem() is None:
+        assert victim.id in str(memory_folder(victim.pid(0)))
 
     (tmp_path / "a.txt").write_text("uploaded")
     files = {"train.py": (SCRIPTS / "hostile.py").read_text(), "targets.json": json.dumps(targets(site, victim))}
-    small = {"project": "speech", "framework": "plain", "checkpoint": {}, "resources": {"nodes": 1, "cpus_per_node": 0.25}}
+    small = {"project": "speech", **SMALL}
     runtime = {"inherit": True, "setup": ["sh", "-c", 'id -u > "$VIRTUAL_ENV/builder"']}
     hostile = site.submit(files, inputs={"data": client.upload(tmp_path)["input"]}, runtime=runtime, **small)
     assert hostile.wait(180)["state"] == "SUCCEEDED", hostile.get()["message"]
@@ -111,6 +108,42 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     assert (victim.wait()["state"], victim.get()["attempt"]) == ("SUCCEEDED", 1)
     assert [path for path in victim.home.rglob("*") if path.lstat().st_uid != uid] == [victim.home / "work/enough"]
     assert_nothing_left(victim)
+    following = site.training(project="vision", resources={"nodes": 1})
+    assert warm_launcher_of(following) == warm
+    site.post(f"/jobs/{following.id}/cancel", {"force": True}).raise_for_status()
+    following.wait()
+
+
+@pytest.mark.parametrize("project", ["default", "visoin"])
+def test_a_submitters_job_never_runs_as_root(site: Server, project: str) -> None:
+    headers = {"Authorization": f"Bearer {site.add_submitter(f'in-{project}', project)}"}
+    spec = {"name": "who", "command": ["python", "-c", SHOWS_USER], "env": {"FILE": str(site.state_dir / "token")}, **SMALL}
+    job = Job(site, site.http.post("/api/v1/jobs", json=spec, headers=headers).raise_for_status().json()["id"])
+    assert job.wait()["state"] == "SUCCEEDED", job.get()["message"]
+    uid, name, reads_token = job.log(0).split()
+    assert (uid != "0", name, reads_token) == (True, f"keepstep-{uid}", "False")
+    assert int(uid) == uid_of(site, project)
+
+
+def test_a_new_member_gets_the_outputs_of_a_root_job_but_no_shell_in_it(site: Server) -> None:
+    site.post("/projects/grown").raise_for_status()
+    script = "mkdir out; id -u > out/uid; until [ -e enough ]; do sleep 0.1; done"
+    alone = site.submit({"empty": ""}, project="grown", command=["sh", "-c", script], outputs={"result": "out"}, **SMALL)
+    alone.wait_state("RUNNING")
+    headers = {"Authorization": f"Bearer {site.add_submitter('new', 'grown')}"}
+    answer = site.http.post(f"/api/v1/jobs/{alone.id}/execs", json={}, headers=headers)
+    alone.let_finish()
+    assert (answer.status_code, "started as root" in answer.text) == (409, True)
+    assert alone.wait()["state"] == "SUCCEEDED"
+
+    inputs = {"earlier": {"job": alone.id, "output": "result"}}
+    script = "cat inputs/earlier/uid; id -u; until [ -e enough ]; do sleep 0.1; done"
+    reader = site.submit({"empty": ""}, project="grown", command=["sh", "-c", script], inputs=inputs, **SMALL)
+    reader.wait_state("RUNNING")
+    assert site.http.post(f"/api/v1/jobs/{reader.id}/execs", json={}, headers=headers).status_code == 201
+    reader.let_finish()
+    assert reader.wait()["state"] == "SUCCEEDED"
+    assert reader.log(0).split() == ["0", str(uid_of(site, "grown"))]
 
 
 def test_memory_is_limited(site: Server) -> None:
@@ -130,3 +163,15 @@ def test_a_job_never_runs_as_another_user_than_its_projects(site: Server) -> Non
     ended = job.wait()
     assert (ended["state"], ended["attempt"], "there is no user no-such-user" in ended["message"]) == ("FAILED", 1, True), ended["message"]
     assert not os.path.exists(job.home / "work")
+
+
+def test_a_job_fails_with_the_remedy_if_its_user_cannot_reach_the_default_folders(server: Server, pytestconfig: pytest.Config) -> None:
+    if pytestconfig.getoption("--unix-users"):
+        pytest.skip("needs the default storage")
+    server.add_submitter("locked-out", "closed")
+    job = server.submit({"train.py": ""}, project="closed", **SMALL)
+    ended = job.wait()
+    server.http.delete("/api/v1/users/locked-out").raise_for_status()
+    assert (ended["state"], ended["attempt"], "that user cannot read" in ended["message"]) == ("FAILED", 1, True), ended["message"]
+    assert not job.items("incidents")
+    assert_nothing_left(job)

@@ -341,6 +341,8 @@ class Agent(Supervisor):
     async def open_exec(self, order: OpenExec) -> str:
         if self.problem:  # this process may still be root
             raise ValueError(f"the job cannot run on this node: {self.problem}")
+        if os.geteuid() == 0 and not order.exec.by_admin:
+            raise ValueError("the job started as root, so only an admin may run commands in it; suspend and resume it to change its user")
         self._make_folders()
         return self.execs.open(order.exec)
 

@@ -2,16 +2,32 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pwd
 from dataclasses import dataclass
 from pathlib import Path
 
-from workers.contract.group_spec import GroupSpec
+from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.preparation import cache
 from workers.system import memory_limits
-from workers.system.processes import record_group
-from workers.system.unix_users import CannotSwitch, derived_key, find_user, hand_over, switch_to
+from workers.system.memory_limits import LauncherCgroups
+from workers.system.private_files import make_private
+from workers.system.processes import make_folders, record_group
+from workers.system.unix_users import (
+    CODE_FOLDERS,
+    MOVE_CODE,
+    MOVE_STORAGE,
+    NOBODY,
+    CannotSwitch,
+    check_ray,
+    derived_key,
+    device_groups,
+    find_user,
+    hand_over,
+    make_account,
+    switch_to,
+)
 
 
 @dataclass(frozen=True)
@@ -21,44 +37,87 @@ class Isolation:
     problem: str | None = None
     warning: str | None = None
     key: bytes = b""
+    cgroups: LauncherCgroups | None = None
 
 
 def isolate(spec: GroupSpec, mark: str | None = None) -> Isolation:
     """Become the job's Unix user, if it has one. ``mark``: of the agent's node; None for a coordinator."""
-    if (user := spec.unix_user) is None:
+    user = spec.unix_user
+    if user is None or (user.optional and os.geteuid() != 0):
         return Isolation()
     try:
-        account = find_user(user.name)
-        key = derived_key(mark or spec.key)
-        if user.gets_folder:
-            hand_over(Path(spec.storage_url), account)
-        if mark:
-            record_group(mark)
-        warning = mark and _limit_memory(mark, spec.resources.memory_gb)
-        if mark and os.environ.get(cache.ROOT):
-            _choose_cache(account)
-        switch_to(account)
-        os.stat(__file__), os.stat(os.__file__)  # modules are imported on first use, and ranks run this Python
+        return _become_user(user, spec, mark)
     except CannotSwitch as error:
-        return Isolation(f"the job's project runs as a Unix user, but {error}", key=os.urandom(32))
+        problem = f"the job's project runs as a Unix user, but {error}"
     except OSError as error:
-        remedy = "Python and KeepStep must be readable for all users, and root must be able to write in the storage"
-        return Isolation(f"cannot run as the Unix user {user.name}: {error}. {remedy}", key=os.urandom(32))
-    return Isolation(None, warning, key)
+        problem = f"cannot run as the Unix user {user.name}: {error}"
+        if os.geteuid() == 0:
+            problem += ". Root must be able to write in the storage. In a container, project_uids must be among its ids"
+    if os.geteuid() == 0:
+        with contextlib.suppress(OSError, CannotSwitch):
+            switch_to(NOBODY)  # even a refused job has paths that this process would open
+    return Isolation(problem, key=os.urandom(32))
 
 
-def _choose_cache(account: pwd.struct_passwd) -> None:
-    """Give the user a cache beside the node's. If it cannot get there, it uses the default place."""
-    folder = Path(f"{Path(os.environ.pop(cache.ROOT)).absolute()}.{account.pw_uid}")
-    if all(above.is_dir() and above.stat().st_mode & 0o001 for above in folder.parents):
-        os.environ[cache.ROOT] = str(folder)
-        if not folder.parent.stat().st_mode & 0o002:  # else the user makes it itself
+def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation:
+    """Raises CannotSwitch, OSError."""
+    if user.refusal is not None:
+        raise CannotSwitch(user.refusal)
+    check_ray(user.name)
+    home = None
+    if user.uid is None:
+        account = find_user(user.name)
+    else:
+        home = _beside_cache(f"-home.{user.uid}") or Path(f"/var/tmp/keepstep-home.{user.uid}")
+        account = make_account(user.name, user.uid, home)
+    key = derived_key(mark or spec.key)
+    _hand_over_storage(user, spec, account)
+    cgroups, warning = None, None
+    if mark:
+        record_group(mark)
+        _prepare_local_folders(account, home)
+        try:
+            cgroups = memory_limits.limit_job(mark, int(spec.resources.memory_gb * 2**30), account.pw_uid)
+        except OSError as error:
+            warning = f"resources.memory_gb is not enforced on a node: {error}. Ask an operator to let its Ray create cgroups"
+
+    switch_to(account, device_groups() if home else ())
+    if mark:
+        make_folders(mark)
+    for folder in CODE_FOLDERS:
+        _require_access(folder, MOVE_CODE)
+    if user.gets_folder:
+        _require_access(Path(spec.storage_url), MOVE_STORAGE)
+    if mark and home:
+        make_private(home)
+    return Isolation(None, warning, key, cgroups)
+
+
+def _hand_over_storage(user: UnixUser, spec: GroupSpec, account: pwd.struct_passwd) -> None:
+    if user.gets_folder:
+        hand_over(Path(spec.storage_url), account)
+    for folder in map(Path, user.earlier_folders):
+        if folder.exists():
             hand_over(folder, account)
 
 
-def _limit_memory(mark: str, memory_gb: float) -> str | None:
-    try:
-        memory_limits.join(mark, int(memory_gb * 2**30))
-    except OSError as error:
-        return f"resources.memory_gb is not enforced on a node: {error}. Ask an operator to let its Ray create cgroups"
-    return None
+def _require_access(folder: Path, remedy: str) -> None:
+    if not os.access(folder, os.R_OK | os.X_OK):
+        raise CannotSwitch(f"that user cannot read {folder}; ask an admin to {remedy}")
+
+
+def _beside_cache(suffix: str) -> Path | None:
+    """Return a place beside the cache that the node has chosen. None if it has chosen none, or other users cannot get there."""
+    if not os.environ.get(cache.ROOT):
+        return None
+    folder = Path(f"{Path(os.environ[cache.ROOT]).absolute()}{suffix}")
+    return folder if all(above.is_dir() and above.stat().st_mode & 0o001 for above in folder.parents) else None
+
+
+def _prepare_local_folders(account: pwd.struct_passwd, home: Path | None) -> None:
+    """Choose the user's cache. Create it and the ``home`` folder where the user cannot."""
+    own_cache = _beside_cache(f".{account.pw_uid}")
+    os.environ[cache.ROOT] = str(own_cache or "")
+    for folder in filter(None, (own_cache, home)):
+        if not folder.parent.stat().st_mode & 0o002:
+            hand_over(folder, account)

@@ -91,7 +91,8 @@ class Supervisor:
         isolation = isolate(spec, self.mark)
         self.shm, self.tmp = own(SHM) / self.mark, temporary_folder(self.mark)
         self.problem = isolation.problem
-        self._problem_kind = FailureClass.INFRASTRUCTURE if self.problem else FailureClass.UNKNOWN
+        self._problem_kind = FailureClass.USER if self.problem else FailureClass.UNKNOWN  # the node may be fine for other projects
+        self._cgroups = isolation.cgroups
         self._input_changed = False  # ``problem`` is a ChangedInput
         self.fenced = spec.first_generation - 1  # newest generation with a stop order; it must never start again
         self.stuck: list[int] = []
@@ -177,8 +178,8 @@ class Supervisor:
                     self.preparation.work = work
                     self.ranks.runtime = await in_thread(prepare_node, self.preparation, self.index == self.spec.lineup[0])
                     self.ranks.notes += [(0, EventReason.SETTINGS_CHANGED, text) for text in self.preparation.changed_inputs.values()]
-                if self.spec.warm and not (self.spec.in_container or self.spec.unix_user):  # a container or a cgroup belongs to one job
-                    self.ranks.warm = WarmLauncher(node_folder(), base_of(self.spec.framework), self.ranks.runtime)
+                if self.spec.warm and not self.spec.in_container:  # a container belongs to one job
+                    self.ranks.warm = WarmLauncher(node_folder(), base_of(self.spec.framework), self.ranks.runtime, self._cgroups)
                 self._make_folders()
                 self.ranks.start_launcher(work)
                 self._work = work

@@ -39,8 +39,10 @@ from workers.agent.rank_environment import node_environment
 from workers.agent.ray_settings import copy_parent_settings
 from workers.preparation.runtime import NODE_RUNTIME, Runtime
 from workers.system.background import in_thread
+from workers.system.memory_limits import LauncherCgroups
 from workers.system.private_files import make_private
-from workers.system.processes import CLUSTER_MARK
+from workers.system.processes import CLUSTER_MARK, TMP
+from workers.system.unix_users import own
 
 IMPORT_S = 60.0  # no job waits for a warm launcher that has imported for longer
 IMPORT_POLL_S = 0.02
@@ -55,11 +57,15 @@ class NotWarm(Exception):
 
 
 def node_folder() -> Path:
-    """In a Ray worker, return the folder of its node's warm launchers. The nodes of an embedded cluster share theirs."""
+    """In a Ray worker, return the folder of its node's warm launchers. The nodes of an embedded cluster share theirs.
+
+    The Unix user of a project has its own, which no other project can enter."""
     import ray
     from ray._private.worker import _global_node
 
     name = "warm" if CLUSTER_MARK in os.environ else f"warm-{ray.get_runtime_context().get_node_id()[:12]}"
+    if own(TMP) != TMP:
+        return own(TMP) / name
     return Path(_global_node.get_session_dir_path()).resolve() / name
 
 
@@ -103,7 +109,8 @@ class ForkedLauncher:
 class WarmLauncher:
     """The warm launcher of one framework and runtime, running or not. ``folder``: see ``node_folder``. Methods raise FAILURES."""
 
-    def __init__(self, folder: Path, framework: str, runtime: Runtime = NODE_RUNTIME) -> None:
+    def __init__(self, folder: Path, framework: str, runtime: Runtime = NODE_RUNTIME, cgroups: LauncherCgroups | None = None) -> None:
+        self._cgroups = cgroups
         self.runtime, self._folder = runtime, folder
         self.home = (folder if runtime == NODE_RUNTIME else folder.with_name(f"{folder.name}-{runtime.key}")) / framework
 
@@ -141,6 +148,12 @@ class WarmLauncher:
                 timeout=IMPORT_S,
                 check=True,
             )
+        if self._cgroups is not None and (process := self.process()) is not None:
+            try:
+                self._cgroups.warm.add(process.pid)
+            except OSError:
+                process.kill()  # or it would use the job's memory
+                raise
 
     def _environment(self) -> dict[str, str]:
         node = {name: value for name, value in node_environment(os.environ, self.runtime).items() if name not in NO_GPUS}
@@ -191,6 +204,8 @@ class WarmLauncher:
             launcher = psutil.Process(answer.pid)
             for pid in (answer.pid, answer.reaper):
                 copy_parent_settings(pid)
+                if self._cgroups is not None:
+                    self._cgroups.job.add(pid)
             socket.send_fds(connection, [b"."], [link.fileno()])
             return ForkedLauncher(launcher, socket.socket(fileno=os.dup(connection.fileno())))
 

@@ -23,6 +23,7 @@ class ExecOrder:
     rank: int
     command: tuple[str, ...]
     terminal: Terminal | None
+    by_admin: bool = True
 
 
 @dataclass(frozen=True)

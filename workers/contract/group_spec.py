@@ -108,6 +108,10 @@ class UnixUser:
 
     name: str
     gets_folder: bool
+    uid: int | None = None  # None: the machines have an account of this name
+    optional: bool = False  # a node that does not run as root keeps its own user
+    refusal: str | None = None  # why the server has no user for it
+    earlier_folders: tuple[str, ...] = ()  # of the project's jobs that it reads; the user must own them too
 
 
 @dataclass(frozen=True)

@@ -9,10 +9,11 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from keepstep.frameworks.registry import FRAMEWORKS, WARMABLE
-from keepstep.launcher.warm_rules import to_end, to_start
+from keepstep.launcher.warm_rules import SHORT_MEMORY_PERCENT, to_end, to_start
 from keepstep.snapshot.room import cgroup_percent
 from workers.agent.warm_launchers import FAILURES, WarmLauncher, limit_runtimes
 from workers.contract.health import Usage, WarmUsage
+from workers.system.memory_limits import expire_warm_cgroups
 from workers.system.processes import SHM
 from workers.system.unix_users import of_other_users
 
@@ -35,6 +36,7 @@ class Warming:
         try:
             self._survey(memory_percent)
             limit_runtimes(self._folder, memory_percent)
+            expire_warm_cgroups(memory_percent >= SHORT_MEMORY_PERCENT)
             if usage.cpu_percent is not None and usage.memory_percent is not None:
                 self._start_next(usage.cpu_percent, memory_percent)
         except FAILURES as error:

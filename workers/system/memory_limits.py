@@ -1,16 +1,49 @@
-"""Enforces a job's memory on a node with a cgroup, v1 or v2. Its agent joins it as root, so no process of the job can leave it."""
+"""Enforces a job's memory on a node with a cgroup, v1 or v2. Its agent joins it as root, so no process of the job can leave it.
+
+The warm launchers of a Unix user outlive its jobs, so they share a cgroup of their own.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import signal
+import time
 from collections.abc import Iterator
+from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
+
+from keepstep.launcher.process_tree import send_signal
 from keepstep.snapshot.cgroups import memory_groups
 
 PREFIX = "keepstep-"  # then the node's mark
+WARM_PREFIX = "keepstep-warm."  # then the uid
 PROCESSES = "cgroup.procs"
+WARM_BYTES = 4 * 2**30
+WARM_IDLE_S = 3600.0
+REMOVE_S = 2.0
+
+
+class CgroupHandle:
+    """Moves processes into a cgroup, also after this process has given up root. Methods raise OSError."""
+
+    def __init__(self, folder: Path) -> None:
+        self._descriptor = os.open(folder / PROCESSES, os.O_WRONLY)
+
+    def add(self, pid: int) -> None:
+        """Move a process of this user. The kernel would accept any other too, and a job can choose the pid."""
+        os.kill(pid, 0)
+        os.write(self._descriptor, str(pid).encode())
+
+
+@dataclass(frozen=True)
+class LauncherCgroups:
+    """Where an agent puts a warm launcher that it starts, and the fork that its job gets."""
+
+    warm: CgroupHandle
+    job: CgroupHandle
 
 
 def parent() -> Path | None:
@@ -29,14 +62,51 @@ def problem() -> str | None:
     return None if os.access(folder, os.W_OK) else f"{folder} is read-only"
 
 
-def join(mark: str, limit_bytes: int) -> None:
+def limit_job(mark: str, limit_bytes: int, uid: int) -> LauncherCgroups:
     """Move this process into the cgroup of a node of a group. The limit includes its files in shared memory. Raises OSError."""
     if (above := parent()) is None:
         raise OSError(problem())
-    (folder := above / f"{PREFIX}{mark}").mkdir(exist_ok=True)
+    job = _create(above / f"{PREFIX}{mark}", limit_bytes)
+    job.add(os.getpid())
+    return LauncherCgroups(_create(above / f"{WARM_PREFIX}{uid}", WARM_BYTES), job)
+
+
+def _create(folder: Path, limit_bytes: int) -> CgroupHandle:
+    folder.mkdir(exist_ok=True)
+    os.utime(folder)  # the time of its last use
     name = "memory.max" if (folder / "memory.max").exists() else "memory.limit_in_bytes"
     (folder / name).write_text(str(limit_bytes))
-    (folder / PROCESSES).write_text(str(os.getpid()))
+    return CgroupHandle(folder)
+
+
+def remove(folder: Path) -> None:
+    """Kill the processes of a cgroup and remove it, as far as possible."""
+    deadline = time.monotonic() + REMOVE_S  # killed processes stay in it until their threads have ended
+    while folder.exists() and time.monotonic() < deadline:
+        with contextlib.suppress(OSError):
+            for pid in filter(None, map(int, (folder / PROCESSES).read_text().split())):  # 0: in another pid namespace
+                send_signal(pid, signal.SIGKILL)
+            folder.rmdir()
+        time.sleep(0.005)
+
+
+def warm_cgroups() -> dict[int, Path]:
+    """Return the cgroups of warm launchers by uid. Empty unless we are root."""
+    above = parent() if os.geteuid() == 0 else None
+    return {} if above is None else {int(folder.suffix[1:]): folder for folder in above.glob(f"{WARM_PREFIX}*")}
+
+
+def expire_warm_cgroups(memory_is_short: bool) -> None:
+    """End the warm launchers of users who had no job here for WARM_IDLE_S, or of all users if memory is short. Raises OSError."""
+    busy = set()
+    for pid, _ in members():
+        with contextlib.suppress(psutil.NoSuchProcess):
+            busy.add(psutil.Process(pid).uids().real)
+    for uid, folder in warm_cgroups().items():
+        if uid in busy:
+            os.utime(folder)
+        if memory_is_short or time.time() - folder.stat().st_mtime > WARM_IDLE_S:
+            remove(folder)
 
 
 def existing() -> dict[str, Path]:

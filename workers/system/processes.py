@@ -152,11 +152,7 @@ def _roots() -> list[Path]:
 def _remove_isolated(key: str) -> None:
     """As root, remove what the groups of Unix users have left. Each user removes its own files, so its links cannot mislead root."""
     for folder in (folder for mark, folder in memory_limits.existing().items() if _belongs(mark, key)):
-        deadline = time.monotonic() + REMOVE_TIMEOUT_S  # killed processes stay in it until their threads have ended
-        while folder.exists() and time.monotonic() < deadline:
-            with contextlib.suppress(OSError):
-                folder.rmdir()
-            time.sleep(0.005)
+        memory_limits.remove(folder)
     job = key.partition(".")[0]
     is_over = re.fullmatch(JOB, job) is not None and not group_processes(job)
     for root, uid in (of_other_users(SHM) | of_other_users(TMP) | of_other_users(USERS_TMP)).items():

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import fcntl
+import grp
 import hmac
 import os
 import pwd
@@ -34,6 +35,12 @@ OF_ROOT = (
 )  # fmt: skip
 OF_INDEXES = ("UV_", "PIP_")  # they stay, or builds would take packages of the same names from the public index
 LOGINS = {"AWS_CONFIG_FILE": ".aws/config", "AWS_SHARED_CREDENTIALS_FILE": ".aws/credentials", "CLOUDSDK_CONFIG": ".config/gcloud"}
+NOBODY = pwd.struct_passwd(("nobody", "x", 65534, NO_GROUP, "", "/nonexistent", ""))
+DEVICES = ("nvidia*", "kfd", "dri/renderD*", "infiniband/uverbs*", "infiniband/rdma_cm")  # below /dev
+# Modules are imported on first use, and ranks run this Python.
+CODE_FOLDERS = (Path(os.__file__).parent, Path(sys.prefix), Path(__file__).parent)
+MOVE_CODE = "install Python and KeepStep where all users can read them, such as /opt/keepstep"
+MOVE_STORAGE = "move the storage to a folder such as /srv/keepstep, and set KEEPSTEP_STORAGE to it"
 _suffix = ""
 
 
@@ -65,18 +72,41 @@ def remove_as(uid: int, paths: Iterable[Path]) -> None:
 
 
 def find_user(name: str) -> pwd.struct_passwd:
-    """Return the account, if this process may switch to it and that would keep a job out of Ray. Raises CannotSwitch."""
+    """Return the account that an admin has chosen. Raises CannotSwitch."""
     try:
         account = pwd.getpwnam(name)
     except KeyError:
         raise CannotSwitch(f"there is no user {name}; add it on the head and on every node, with the same id") from None
     if account.pw_uid == 0:
         raise CannotSwitch(f"{name} is root; choose a user without privileges")
+    return account
+
+
+def make_account(name: str, uid: int, home: Path) -> pwd.struct_passwd:
+    """Return an account that the machine need not know. Its group has the same number. Raises CannotSwitch if another has that number."""
+    for kind, find in (("user", pwd.getpwuid), ("group", grp.getgrgid)):
+        try:
+            holder = find(uid)[0]
+        except KeyError:
+            continue
+        if holder != name:
+            remedy = "ask an admin to give the project a `--unix-user`, and to set project_uids to a free range"
+            raise CannotSwitch(f"its id {uid} belongs to the {kind} {holder} on this machine; {remedy}")
+    return pwd.struct_passwd((name, "x", uid, uid, "", str(home), "/bin/sh"))
+
+
+def device_groups(folder: Path = Path("/dev")) -> set[int]:
+    """Return the groups that a user needs to open this machine's GPUs and RDMA devices, except root's. Raises OSError."""
+    devices = [path.stat() for pattern in DEVICES for path in folder.glob(pattern)]
+    return {device.st_gid for device in devices if device.st_mode & 0o022 == 0o020} - {0}
+
+
+def check_ray(name: str) -> None:
+    """Raise CannotSwitch unless this process may switch to a user, and that would keep a job out of Ray."""
     if os.geteuid() != 0:
         raise CannotSwitch(f"Ray does not run as root, so it cannot switch to {name}; start `keepstep head` and `keepstep worker` as root")
     if os.environ.get("RAY_AUTH_MODE") != "token":
         raise CannotSwitch(f"Ray has no token, so {name} could run programs as root; set RAY_AUTH_MODE=token and {TOKEN} on all machines")
-    return account
 
 
 def derived_key(purpose: str) -> bytes:
@@ -101,14 +131,14 @@ def hand_over(folder: Path, account: pwd.struct_passwd) -> None:
             change_owner(handle, account.pw_uid)
 
 
-def switch_to(account: pwd.struct_passwd) -> None:
+def switch_to(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> None:
     """Give up root in all threads. Raises OSError, and CannotSwitch if the user can read Ray's token."""
     global _suffix
     uid, gid = account.pw_uid, account.pw_gid
     token_file = None if os.environ.get(TOKEN) else _token_file()
     _leave_terminal()
     os.chdir("/")
-    os.initgroups(account.pw_name, gid)
+    os.setgroups([*os.getgrouplist(account.pw_name, gid), *more_groups])
     os.setresgid(gid, gid, gid)
     os.setresuid(uid, uid, 0)  # while the saved id differs, the user cannot attach, whatever fs.suid_dumpable says
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_DUMPABLE, 0, 0, 0, 0):

@@ -23,7 +23,7 @@ def token_answer(token: Token) -> answers.Token:
 def project_answer(view: ProjectView, principal: Principal, warning: str) -> answers.Project:
     project = view.project
     return answers.Project(
-        name=project.name, quota=project.quota, limit=project.limit, weight=project.weight, unix_user=project.unix_user,
+        name=project.name, quota=project.quota, limit=project.limit, weight=project.weight, unix_user=project.unix_user, uid=project.uid,
         paths=list(project.paths) if principal.may(Permission.VIEW, project.name) else [],
         max_cost=project.cost_limit.amount if project.cost_limit and principal.may(Permission.VIEW, project.name) else None,
         used=dict(view.used), borrowed=view.borrowed, running=view.running, waiting=view.waiting, warning=warning,

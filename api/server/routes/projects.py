@@ -40,7 +40,7 @@ class ProjectRequest(BaseModel):
         [], max_length=100, description="Up to 100 absolute paths or URLs. Only its jobs may name them, and they may name no others."
     )
     unix_user: Annotated[str, StringConstraints(pattern=r"^[a-z_][a-z0-9_.-]*$", max_length=32)] | None = Field(
-        None, description="The Unix user that its jobs run as: up to 32 lowercase letters, digits and . _ -; null: the user of Ray."
+        None, description="The Unix user that its jobs run as: up to 32 lowercase letters, digits and . _ -; null: automatic."
     )
     max_cost: float | None = Field(
         None, gt=0, le=1e12, description="The most that its jobs may cost in a calendar month (UTC), above 0, up to 10^12; null: no limit."

@@ -85,13 +85,15 @@ def add_user(here: ServerContext, request: Request, asked: Annotated[UserRequest
     """The answer has the user's first token. Returns 409 if the name is taken."""
     require_token(request)
     user, token, secret = here.users.add(asked.name, UserRole(asked.role), asked.projects, asked.days)
-    return {**user_answer(user), "token": secret, "token_id": token.id, "expires_at": utc(token.expires_at)}
+    warning = here.projects.isolate_member(user)
+    return {**user_answer(user), "warning": warning, "token": secret, "token_id": token.id, "expires_at": utc(token.expires_at)}
 
 
 @router.post("/users/{name}", summary="Change a user", responses=documented(404, 413), openapi_extra=body(UserChange))
-def change_user(here: ServerContext, name: Name, asked: Annotated[UserChange, Depends(json_body(UserChange))]) -> answers.User:
+def change_user(here: ServerContext, name: Name, asked: Annotated[UserChange, Depends(json_body(UserChange))]) -> answers.ChangedUser:
     """The change applies at once to all their tokens and sessions."""
-    return user_answer(here.users.change(name, asked.role and UserRole(asked.role), asked.projects))
+    user = here.users.change(name, asked.role and UserRole(asked.role), asked.projects)
+    return {**user_answer(user), "warning": here.projects.isolate_member(user)}
 
 
 @router.delete("/users/{name}", summary="Remove a user", status_code=204, responses=documented(404))

@@ -16,7 +16,7 @@ from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import User
+    from keepstep.client.answers import ChangedUser, User
 
 user = typer.Typer(help="Add, change and remove users. Only for admins.", no_args_is_help=True, rich_markup_mode=None)
 token = typer.Typer(help="Create, list and revoke tokens.", no_args_is_help=True, rich_markup_mode=None)
@@ -60,6 +60,11 @@ def _described(found: User) -> str:
     return f"{found['name']}, with the role {found['role']} in {', '.join(found['projects']).replace('*', 'all projects')}"
 
 
+def _show_warning(changed: ChangedUser) -> None:
+    if warning := changed.get("warning"):  # older servers send none
+        show.remark(f"warning: {warning}")
+
+
 def _done(text: str, as_json: bool) -> None:
     if as_json:
         show.as_json({"message": text})
@@ -83,6 +88,7 @@ def add_user(
     added = client.add_user(name, role, projects or (), days)
     for project in sorted(new):
         show.remark(f"project {project} is new, and has no quota yet; see `keepstep project set`")
+    _show_warning(added)
     if as_json:
         show.as_json(added)
         return
@@ -111,6 +117,7 @@ def set_user(
 ) -> None:
     """Change a user's role, or replace their projects."""
     changed = connect(state_dir, reason).change_user(name, role, projects or ())
+    _show_warning(changed)
     if as_json:
         show.as_json(changed)
     else:

@@ -35,7 +35,7 @@ def set_project(
     path: Annotated[
         list[str] | None, typer.Option(help="A folder or bucket that only its jobs may name, or none. Repeat it for more.")
     ] = None,
-    unix_user: Annotated[str | None, typer.Option(help="The Unix user that its jobs run as on every node, or none.")] = None,
+    unix_user: Annotated[str | None, typer.Option(help="The account that its jobs run as on every node; none: automatic.")] = None,
     max_cost: Annotated[
         str | None, typer.Option(metavar="AMOUNT", help="The most that its jobs may cost in a month, or none. Then they are suspended.")
     ] = None,
@@ -95,7 +95,7 @@ def remove_project(name: Name, reason: Reason = "", as_json: AsJson = False, sta
 def _table(projects: Sequence[Project]) -> None:
     rows = [
         [p["name"], _by_type(p["quota"]), _by_type(p["used"]) or 0, p["borrowed"], p["limit"], p["weight"], p["running"], p["waiting"],
-         p["max_cost"] and f"{p['max_cost']:,.10g}", p["unix_user"], ", ".join(p["paths"]) or None]
+         p["max_cost"] and f"{p['max_cost']:,.10g}", p["unix_user"] or p.get("uid"), ", ".join(p["paths"]) or None]
         for p in projects
     ]  # fmt: skip
     columns = ["NAME", "QUOTA", "USED", "BORROWED", "LIMIT", "WEIGHT", "RUNNING", "WAITING", "MAX COST", "UNIX USER", "PATHS"]

@@ -58,7 +58,7 @@ from keepstep.client.answers.nodes import (
     WarmUsage,
     Wish,
 )
-from keepstep.client.answers.people import AuditEntry, NewToken, NewUser, Preemption, Project, Token, User, UserRole
+from keepstep.client.answers.people import AuditEntry, ChangedUser, NewToken, NewUser, Preemption, Project, Token, User, UserRole
 from keepstep.client.answers.problems import FieldProblem, Problem
 from keepstep.client.answers.reports import Bar, Chart, Findings, Line, Report, Table
 from keepstep.client.answers.targets import NewTarget, Target, TargetTest
@@ -72,6 +72,7 @@ __all__ = [
     "AuditEntry",
     "Bar",
     "Budget",
+    "ChangedUser",
     "Chart",
     "Check",
     "CheckLevel",

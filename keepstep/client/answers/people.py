@@ -39,7 +39,14 @@ class NewToken(Token):
     """The secret. KeepStep shows it only this once."""
 
 
-class NewUser(User):
+class ChangedUser(User):
+    """A user who was just changed."""
+
+    warning: str
+    """What their jobs can do beyond their role, or why these cannot run. Empty if their jobs are kept apart."""
+
+
+class NewUser(ChangedUser):
     """A user who was just added."""
 
     token: str
@@ -63,7 +70,9 @@ class Project(TypedDict):
     paths: list[str]
     """The only folders and buckets that its jobs may name. Empty if there is no such list, or if you may not view the project's jobs."""
     unix_user: str | None
-    """The Unix user that its jobs run as. null if they run as the user of the node's Ray."""
+    """The Unix user that an admin has chosen for its jobs. It overrides `uid`."""
+    uid: int | None
+    """The user and group id of its jobs, if KeepStep runs as root. null until someone other than an admin may submit there."""
     used: dict[str, int]
     """GPUs that its jobs hold, by the entry of `quota` that they count against."""
     borrowed: int

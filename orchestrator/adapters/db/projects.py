@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
+from itertools import chain
+from secrets import randbelow
 from typing import Any
 
 from pydantic import TypeAdapter
@@ -16,7 +18,7 @@ from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.pages import named
 from orchestrator.adapters.db.rows import fields, row
 from orchestrator.adapters.db.statements import insert_new
-from orchestrator.adapters.db.tables import ATTEMPTS, EVENTS, JOBS, OWNERS, PROJECTS, TARGETS
+from orchestrator.adapters.db.tables import ATTEMPTS, EVENTS, JOBS, META, OWNERS, PROJECTS, TARGETS
 from orchestrator.core.projects import DEFAULT_PROJECT, Project
 from orchestrator.core.states import AttemptState, JobState
 
@@ -48,6 +50,21 @@ class SqlProjects:
             if not insert_new(connection, PROJECTS, [row(PROJECTS, project)], ("name",)) and changed:
                 connection.execute(update(PROJECTS).where(PROJECTS.c.name == project.name), row(PROJECTS, project, changed))
             notify(connection)
+
+    def assign_uid(self, name: str, uids: range) -> int | None:
+        """Return a project's uid. If it has none, give it one of ``uids`` that no project ever had; None if all are used."""
+        start = randbelow(len(uids))  # or other installations on the same machines, and restored backups, would choose the same
+        with writing(self._engine) as connection:
+            insert_new(connection, PROJECTS, [row(PROJECTS, Project(name))], ("name",))
+            known: int | None = connection.execute(select(PROJECTS.c.uid).where(PROJECTS.c.name == name).with_for_update()).scalar()
+            if known is not None:
+                return known
+            for uid in chain(uids[start:], uids[:start]):
+                # This record outlives the project, as its files on the nodes do.
+                if insert_new(connection, META, [{"key": f"uid:{uid}", "value": name}], ("key",)):
+                    connection.execute(update(PROJECTS).where(PROJECTS.c.name == name).values(uid=uid))
+                    return uid
+        return None
 
     def remove(self, name: str) -> None:
         with writing(self._engine) as connection:

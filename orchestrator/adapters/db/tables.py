@@ -450,6 +450,7 @@ PROJECTS = Table(
     _json("paths"),
     _text("unix_user", null=True),
     _added_json("cost_limit", "null"),
+    _number("uid", null=True),
 )
 
 USERS = Table("users", METADATA, Column("name", Text, primary_key=True), _text("role"), _json("projects"), _instant("created_at"))

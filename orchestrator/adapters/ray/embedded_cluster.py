@@ -31,6 +31,7 @@ from orchestrator.busy import busy
 from orchestrator.errors import Unavailable
 from workers.contract.messages import SCHEMA
 from workers.preparation import cache, engines
+from workers.system import memory_limits
 from workers.system.private_files import make_private, private_file, remove_own
 from workers.system.processes import CLUSTER_MARK, SHM_ROOT, TMP_ROOT, remove_home, sweep
 from workers.system.unix_users import of_other_users, remove_as
@@ -210,6 +211,10 @@ def stop(state_dir: Path) -> bool:
         psutil.wait_procs(living, timeout=KILL_INTERVAL_S)
     for name in [mark.name for root in of_other_users(shared_memory(cluster.id)) for mark in root.glob("job-*")]:
         sweep(name)  # their cgroups
+    uids = of_other_users(temporary_files(cluster.id)).values()
+    for uid, cgroup in memory_limits.warm_cgroups().items():
+        if uid in uids:
+            memory_limits.remove(cgroup)
     for mark in temporary_files(cluster.id).glob("job-*"):
         remove_home(mark.name)
     for folder in folders(cluster):

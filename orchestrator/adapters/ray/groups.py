@@ -178,7 +178,8 @@ class RayGroups:
         return dict(self._request(job_id, attempt, "stacks"))
 
     def open_exec(self, job_id: str, attempt: int, order: ExecOrder) -> tuple[int, str]:
-        node, command = self._request(job_id, attempt, "open_exec", order=order)
+        method = "open_exec" if order.by_admin else "open_member_exec"
+        node, command = self._request(job_id, attempt, method, order=order)
         return node, command
 
     def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:

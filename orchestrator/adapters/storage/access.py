@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.storage.home import MARKS
+from orchestrator.core.isolation import IsolationSupport
 from workers.checkpoint.storage import local_path
 from workers.system.private_files import STRANGERS, is_open, is_own_folder, make_storage_folder, permit, restricted_mode
+from workers.system.unix_users import CODE_FOLDERS, MOVE_CODE, MOVE_STORAGE
 
 FOLDERS = ("jobs", "bundles", "uploads", MARKS)
 # What the Unix users of projects need. Each job's folder is closed, and only those who know the hash of a bundle or upload can name it.
@@ -37,12 +40,28 @@ def open_passages(url: str) -> None:
     if (home := local_path(url)) is None:
         return
     make_storage_folder(home)
-    if closed := [above for above in home.resolve().parents if not above.stat().st_mode & 0o001]:
-        raise PermissionError(f"other users cannot enter {closed[0]}, which holds the storage; set KEEPSTEP_STORAGE to a folder elsewhere")
+    if obstacle := _find_obstacle(home, "the storage", MOVE_STORAGE):
+        raise PermissionError(obstacle)
     for name, mode in PASSAGES.items():
         make_storage_folder(home / name)
         permit(home / name, restricted_mode(home / name) | mode)
     permit(home, home.stat().st_mode | 0o001)
+
+
+def _find_obstacle(folder: Path, content: str, remedy: str) -> str | None:
+    for above in reversed(folder.resolve().parents):
+        if above.exists() and not above.stat().st_mode & 0o001:
+            return f"other users cannot enter {above}, which holds {content}; {remedy}"
+    return None
+
+
+def inspect_isolation(url: str) -> IsolationSupport:
+    """Return how this installation can keep jobs apart. The server shares its user with the Ray of its machine, so it stands for all."""
+    home = local_path(url)
+    obstacles = {_find_obstacle(folder, "Python or KeepStep", MOVE_CODE) for folder in CODE_FOLDERS}
+    if home is not None:
+        obstacles.add(_find_obstacle(home, "the storage", MOVE_STORAGE))
+    return IsolationSupport(os.geteuid() == 0, home is None, tuple(sorted(filter(None, obstacles))))
 
 
 def share_by_name(url: str) -> None:

@@ -161,4 +161,4 @@ def test_jobs_that_are_not_kept_apart_are_a_problem_once_a_user_may_submit(setti
     assert problems(settings) == {}
     users.add("ann", UserRole.SUBMITTER, (), 1)
     engine.dispose()
-    assert "Jobs of project default run as the user of Ray" in problems(settings)["isolation"]
+    assert "Jobs of project default" in problems(settings)["isolation"]

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
+from keepstep.cli.main import app
 from orchestrator.adapters.storage import access
 from orchestrator.core.access import User, UserRole
-from orchestrator.core.isolation import isolation_gaps
+from orchestrator.core.isolation import IsolationSupport, isolation_gaps
 from orchestrator.core.projects import Project
 from tests.api.conftest import TOKEN
 from tests.api.people.conftest import Team
@@ -30,8 +33,21 @@ PROJECTS = [Project("default"), Project("a", unix_user="one"), Project("b", unix
     ],
 )
 def test_gaps(role: str, project: str, object_store: bool, words: list[str]) -> None:
-    gaps = isolation_gaps(PROJECTS, [User("ann", UserRole(role), (project,), 0.0)], object_store)
+    gaps = isolation_gaps(PROJECTS, [User("ann", UserRole(role), (project,), 0.0)], IsolationSupport(False, object_store))
     assert all(part in gap for part, gap in zip(words, gaps, strict=True))
+
+
+def test_there_is_no_gap_where_nodes_switch_users() -> None:
+    assert isolation_gaps(PROJECTS, [User("ann", UserRole.SUBMITTER, ("default", "a"), 0.0)], IsolationSupport(True)) == []
+
+
+@pytest.mark.parametrize(("uid", "words"), [(1000, "can read the admin's token"), (0, "set KEEPSTEP_STORAGE")])
+def test_adding_a_submitter_says_what_that_means(team: Team, monkeypatch: pytest.MonkeyPatch, uid: int, words: str) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: uid)
+    env = {"KEEPSTEP_SERVER": team.server.address, "KEEPSTEP_TOKEN": TOKEN}
+    assert words in CliRunner().invoke(app, ["user", "add", "ann", "--role", "submitter"], env=env).stderr
+    assert team.server.http.post("/api/v1/users", json={"name": "vic", "role": "viewer"}).json()["warning"] == ""
+    assert words in team.server.http.post("/api/v1/users/vic", json={"role": "operator"}).json()["warning"]
 
 
 @pytest.mark.slow
@@ -40,7 +56,7 @@ def test_the_admins_page_names_them(team: Team) -> None:
     browser = team.browser("admin")
     assert "not kept apart" not in browser.get("/admin").text
     team.add("ann", "submitter")
-    assert "run as the user of Ray" in browser.get("/admin").text
+    assert "Jobs of project default" in browser.get("/admin").text
 
 
 @pytest.mark.parametrize(("user", "words"), [("root", "without privileges"), ("daemon", "set KEEPSTEP_STORAGE")])

@@ -7,10 +7,12 @@ import os
 import subprocess
 import sys
 import tempfile
+from pathlib import Path
 
 import pytest
 
 from tests.users import needs_root
+from workers.system.unix_users import CannotSwitch, device_groups, make_account
 
 SWITCHES = """
 import json, os, pwd, fsspec.config
@@ -62,3 +64,17 @@ def test_it_refuses_a_user_who_can_read_the_file_with_the_token(mode: int, refus
         env = os.environ | {"RAY_AUTH_TOKEN": "", "RAY_AUTH_TOKEN_PATH": token.name}
         done = subprocess.run(switch_and_run("pass"), env=env, capture_output=True, text=True, check=False)
     assert (done.returncode != 0, f"chmod 600 {token.name}" in done.stderr) == (refused, refused)
+
+
+def test_a_uid_that_the_machine_has_given_away_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(CannotSwitch, match=r"id 1 belongs to the user .*project_uids"):
+        make_account("keepstep-1", 1, tmp_path)
+
+
+@needs_root
+def test_an_automatic_user_gets_only_the_groups_that_gpus_need(tmp_path: Path) -> None:
+    for name, group, mode in [("kfd", 44, 0o660), ("nvidia0", 45, 0o666), ("nvidia1", 0, 0o660), ("sda", 6, 0o660)]:
+        (tmp_path / name).touch()
+        (tmp_path / name).chmod(mode)
+        os.chown(tmp_path / name, 0, group)
+    assert device_groups(tmp_path) == {44}
