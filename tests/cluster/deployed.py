@@ -90,8 +90,9 @@ class Deployed(Server):
 
     def _start_databases(self) -> None:
         """Start PostgreSQL and an S3 server with an empty bucket."""
-        start = "systemd-run --quiet --uid=keepstep --working-directory=/var/lib/keepstep"
-        self.run(1, f"cd /var/lib/keepstep; runuser -u keepstep -- {POSTGRES}/initdb -D db -A trust")
+        self.run(1, "useradd --system --create-home --home-dir /var/lib/databases keepstep")
+        start = "systemd-run --quiet --uid=keepstep --working-directory=/var/lib/databases"
+        self.run(1, f"cd /var/lib/databases; runuser -u keepstep -- {POSTGRES}/initdb -D db -A trust")
         self.run(1, f"{start} --unit=postgres {POSTGRES}/postgres -D db -k /tmp")
         self.run(1, f"{start} --unit=s3 /opt/keepstep/bin/moto_server -H {self.hosts.address(1)} -p {S3_PORT}")
         bucket = f"http://{self.hosts.address(1)}:{S3_PORT}/{BUCKET.removeprefix('s3://')}"

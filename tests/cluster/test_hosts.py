@@ -56,6 +56,18 @@ def no_strikes(server: Deployed) -> None:
     server.forgive_nodes()
 
 
+def test_the_recipe_keeps_jobs_apart(server: Deployed) -> None:
+    added = server.post("/users", {"name": "ann", "role": "submitter", "projects": ["vision"]}).json()
+    assert added["warning"] == ""
+    command = ["sh", "-c", "id -u; ls /var/lib/keepstep || cat /etc/keepstep/cluster.env || echo closed"]
+    job = server.submit({"empty": ""}, project="vision", framework="plain", command=command, checkpoint={})
+    assert job.wait(180)["state"] == "SUCCEEDED", job.get()["message"]
+    uid = server.post("/projects/vision").json()["uid"]
+    assert {str(uid), "closed"} <= set(server.log_tail(job, 0).split())
+    wait_for("the job is deleted", lambda: server.http.delete(f"/api/v1/jobs/{job.id}").is_success)
+    assert not job.home.exists()
+
+
 def test_a_training_with_checkpoints_in_s3_survives_a_kill_restarts_of_services_and_a_power_loss(hosts: Hosts, server: Deployed) -> None:
     env = {"OMP_NUM_THREADS": "1", "ENOUGH": "/srv/enough", "STEP_S": "0.1"}
     job = server.training(checkpoint={"every_steps": 20, "storage": f"{BUCKET}/jobs"}, env=env)

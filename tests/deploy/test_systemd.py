@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -10,9 +11,19 @@ from pathlib import Path
 
 import pytest
 
+from orchestrator.adapters.storage.access import open_passages
+from tests.users import NOBODY, needs_root
+
 FOLDER = Path(__file__).parents[2] / "deploy" / "systemd"
 UNITS = sorted(FOLDER.glob("*.service"))
 SAFE_ENOUGH = {"keepstep-api": 4.0, "keepstep-reconciler": 4.0, "keepstep-head": 8.0, "keepstep-worker": 8.0}  # 10: not protected at all
+READS_AND_DELETES = """
+import sys
+from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
+from workers.checkpoint.storage import open_folder, read_small
+assert read_small(open_folder(sys.argv[1]), "log") == b"text"
+StoredCheckpoints().remove_folder(sys.argv[1])
+"""
 needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
 
 
@@ -57,3 +68,24 @@ def test_units_that_may_train_can_lock_memory_for_rdma(name: str) -> None:
 def test_one_process_without_memory_does_not_end_the_others(name: str) -> None:
     """By default, systemd stops the whole unit."""
     assert "\nOOMPolicy=continue\n" in (FOLDER / f"{name}.service").read_text()
+
+
+@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
+def test_units_can_switch_users(unit: Path) -> None:
+    assert not re.search(r"^(User|DynamicUser|PrivateUsers)=", unit.read_text(), re.M)
+
+
+@needs_root
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["keepstep-api", "keepstep-reconciler"])
+def test_the_servers_capabilities_suffice_for_the_files_of_a_unix_user(name: str, open_place: Path) -> None:
+    open_passages(str(open_place))
+    job = open_place / "jobs" / "job-aaaaaaaaaaaa"
+    job.mkdir(mode=0o700)
+    (job / "log").write_text("text")
+    for path in (job, job / "log"):
+        os.chown(path, NOBODY, -1)
+    (line,) = re.findall(r"^CapabilityBoundingSet=(.*)", (FOLDER / f"{name}.service").read_text(), re.M)
+    capabilities = ",".join(["-all", *line.lower().replace("cap_", "+").split()])
+    subprocess.check_call(["setpriv", "--no-new-privs", f"--bounding-set={capabilities}", sys.executable, "-c", READS_AND_DELETES, job])
+    assert not job.exists()
