@@ -67,7 +67,7 @@ class Reason(StrEnum):
     BUDGET_SPENT = "BudgetSpent"  # too many failures of one class within the time window
     NO_VALID_CHECKPOINT = "NoValidCheckpoint"  # checkpoints exist, but none can be restored
     UNSUITED_CHECKPOINT = "UnsuitedCheckpoint"  # the newest one needs another number of ranks or a newer KeepStep
-    STORAGE_REFUSED = "StorageRefused"  # the storage folder belongs to another job
+    STORAGE_REFUSED = "StorageRefused"  # the storage folder belongs to another job, or the job may not write it
     RUN_TIMEOUT = "RunTimeout"  # ran longer than `timeouts.run_hours`
     MEMBERS_FAILED = "MembersFailed"  # members of a sweep did not succeed. With `sweep.metric`: none has a result
     INCONCLUSIVE = "Inconclusive"  # the trials of a study do not answer its question. The message says why

@@ -12,7 +12,7 @@ from orchestrator.core.lease import Lease
 from orchestrator.core.ledger.idle import Hours
 from orchestrator.core.model import Attempt, GroupView, Job, Node, Parent
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord
+from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord, Submitter
 from orchestrator.core.projects import Project
 from orchestrator.core.scheduling.demand import Demand
 from workers.contract.execs import ExecOrder
@@ -128,6 +128,10 @@ class NodeStore(Protocol):
     def records(self) -> dict[str, NodeRecord]: ...
 
     def alarms(self) -> Alarms: ...
+
+    def submitters(self, job_ids: Collection[str]) -> dict[str, Submitter]:
+        """Return who submitted these jobs, by job id. Leaves out deleted jobs."""
+        ...
 
     def blaming(self, after: int, since: float) -> list[tuple[int, Incident]]:
         """Return incidents that blame a node, with their ids: those after the id ``after`` and the Unix time ``since``, oldest first."""

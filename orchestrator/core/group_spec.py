@@ -67,6 +67,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         resources=resources,
         bundle_url=None if spec.bundle is None else bundle_url(spec.bundle, roots),
         storage_url=storage_url(job.id, spec, roots),
+        names_storage=spec.checkpoint.storage is not None,
         checkpoint=_section(CheckpointPolicy, spec.checkpoint),
         restart=_section(RestartPolicy, spec.restart),
         timeouts=_section(Timeouts, spec.timeouts),

@@ -265,6 +265,7 @@ class World:
     orphaned_groups: frozenset[tuple[str, int]] = frozenset()  # groups that exist although their attempt has ENDED or is unknown
     in_check: frozenset[str] = frozenset()  # ids of nodes whose health check new jobs wait for
     sick: dict[str, str] = field(default_factory=dict)  # id of a node that KeepStep drains -> its fault
+    barred: dict[str, set[str]] = field(default_factory=dict)  # project -> ids of suspect nodes on which its jobs could not start
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
     rules: Rules = field(default_factory=Rules)
     sets: dict[str, Job] = field(default_factory=dict)  # sweeps and studies that have not ended; they are not in ``jobs``

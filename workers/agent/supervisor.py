@@ -41,7 +41,7 @@ from workers.agent.snapshot_survey import SnapshotSurvey
 from workers.agent.staging import Staging
 from workers.agent.state_fetch import StateFetch
 from workers.agent.warm_launchers import WarmLauncher, node_folder
-from workers.agent.working_dir import home_of, missing, prepare
+from workers.agent.working_dir import StorageRefused, home_of, missing, prepare
 from workers.checkpoint.catalog import clear_staged
 from workers.contract.agent_messages import AgentStatus, Link
 from workers.contract.group_spec import GroupSpec, check_schema
@@ -94,6 +94,7 @@ class Supervisor:
         self._problem_kind = FailureClass.USER if self.problem else FailureClass.UNKNOWN  # the node may be fine for other projects
         self._cgroups = isolation.cgroups
         self._input_changed = False  # ``problem`` is a ChangedInput
+        self._storage_refused = False  # ``problem`` is a StorageRefused
         self.fenced = spec.first_generation - 1  # newest generation with a stop order; it must never start again
         self.stuck: list[int] = []
         self._missing: tuple[str, ...] | None = None  # of ``success.files``
@@ -188,6 +189,7 @@ class Supervisor:
                 user_error = isinstance(error, UnusableJob)
                 if user_error or pause is None:
                     self._input_changed = isinstance(error, ChangedInput)
+                    self._storage_refused = isinstance(error, StorageRefused)
                     self._problem_kind = FailureClass.USER if user_error else FailureClass.INFRASTRUCTURE
                     self.problem = f"{type(error).__name__}: {error}" if not isinstance(error, CannotPrepare) else str(error)
                     break
@@ -316,6 +318,7 @@ class Supervisor:
             addresses=self.addresses,
             preparing=self.preparation.doing,
             input_changed=self._input_changed,
+            storage_refused=self._storage_refused,
         )
         return self.ranks.mask.message(status)
 

@@ -12,6 +12,7 @@ import uuid
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from workers.checkpoint.refusal import explain_refusal
 from workers.checkpoint.storage import LocalFolder, local_path
 from workers.files.tree import walk
 from workers.preparation.bundle import unpack
@@ -22,6 +23,10 @@ from workers.system.unix_users import own
 
 SQUASHED_ROOT = 65534  # whom NFS makes the owner of root's files
 PLACEHOLDERS = (".gitkeep", ".gitignore", ".keep")  # they only make git keep a folder
+
+
+class StorageRefused(CannotPrepare):
+    """The job may not create its folder. One node cannot tell a wrong path from its own broken mount."""
 
 
 def home_of(storage_url: str, job_id: str) -> Path:
@@ -36,7 +41,7 @@ def prepare(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iter
     try:
         if local_path(storage_url) is None:
             make_private(home.parent)
-        make_storage_folder(home)
+        _make_home(home, storage_url)
         _refuse_planted(home)
         if not work.is_dir():
             new = home / f".work.{uuid.uuid4().hex}"
@@ -57,6 +62,15 @@ def prepare(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iter
         if (work / name).exists():
             raise UnusableJob(f"the bundle holds {name!r}, which would hide the package that scripts import; rename it")
     return work
+
+
+def _make_home(home: Path, storage_url: str) -> None:
+    try:
+        make_storage_folder(home)
+    except OSError as error:
+        if local_path(storage_url) is not None and (refusal := explain_refusal(storage_url, error)):
+            raise StorageRefused(refusal) from error
+        raise
 
 
 def _refuse_planted(home: Path) -> None:

@@ -187,6 +187,7 @@ class AgentStatus:
     addresses: tuple[Identifier, ...] = ()  # from which its ranks may connect to other nodes
     preparing: str = ""  # the long work that it does before it can get ready, or at which ``problem`` arose
     input_changed: bool = False  # ``problem`` is that the job's data is not that of its first start
+    storage_refused: bool = False  # ``problem`` is that the job may not create its folder
     copying: bool = False  # the script's files or its logs are on their way to or from an object store
 
 

@@ -148,6 +148,7 @@ class GroupSpec:
     runtime: RuntimeSpec | None = None  # None: the node's own
     inputs: tuple[InputSpec, ...] = ()
     parent_url: str | None = None  # folder of the job that this one retries
+    names_storage: bool = False  # the job has set ``checkpoint.storage``
     unix_user: UnixUser | None = None  # None: the user of Ray
     schema: int = SCHEMA
 

@@ -15,6 +15,7 @@ from keepstep.snapshot.tree import StateError
 from workers.checkpoint.catalog import CheckpointRef, catalog, ever_committed, generation_in_storage, imported, sweep
 from workers.checkpoint.outcome import read_outcome, write_outcome
 from workers.checkpoint.owner import Fenced, FolderOwner, claim
+from workers.checkpoint.refusal import explain_refusal
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Origin, Outcome, RunEnded
@@ -58,6 +59,8 @@ class Listing:
             problem = f"{self.spec.storage_url} did not respond within {READ_S:.0f} s"
         except Exception as error:
             problem = str(error) if isinstance(error, StateError) else f"{type(error).__name__}: {error}"
+            if self.group().storage_is_untried and self.spec.origin is None:  # else the error may come from the origin's storage
+                refused = explain_refusal(self.spec.storage_url, error)
         group = self.group()
         if group.stage is Stage.LOCATING and group.since == asked_at:
             self.found, self.refused, self.problem, self.run_ended = found, refused, problem, run_ended

@@ -27,7 +27,8 @@ def start_problem(group: Group, seen: Observation, now: float) -> Verdict | None
         return None
     index, status = next(((i, s) for i, s in problems if s.problem_kind == FailureClass.USER), problems[0])
     everywhere = 1 < len(problems) == len(seen.agents) and all(s.problem_kind == FailureClass.UNKNOWN for _, s in problems)
-    kind = FailureClass.USER if status.problem_kind == FailureClass.USER or everywhere else FailureClass.INFRASTRUCTURE
+    wrong_storage = group.storage_is_untried and all(a.status and a.status.storage_refused for a in seen.agents)
+    kind = FailureClass.USER if status.problem_kind == FailureClass.USER or everywhere or wrong_storage else FailureClass.INFRASTRUCTURE
     # The first cause gives the node no strike, or an outage of a package index would cordon healthy nodes.
     cause, what = (Cause.CANNOT_PREPARE, "prepare the job") if status.preparing else (Cause.CANNOT_START, "start the command")
     return Verdict(kind, cause, None, f"node {group.place(index).label} cannot {what}: {status.problem}", f"{cause} {status.problem}", now)

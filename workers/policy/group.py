@@ -289,6 +289,11 @@ class Group:
         return self.started_at is None
 
     @property
+    def storage_is_untried(self) -> bool:
+        """Whether the job has chosen its storage, and has never run with it. Only then is a refusal the job's own error."""
+        return self.spec.names_storage and self.first and self.spec.first_generation == 0
+
+    @property
     def fetching(self) -> bool:
         """Whether ranks start while their nodes still verify or fetch the state."""
         return self.restore is not None and self.restore.pending and self.stage in (Stage.LAUNCHING, Stage.TRAINING)

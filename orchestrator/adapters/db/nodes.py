@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -21,12 +21,12 @@ from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.pages import readable
 from orchestrator.adapters.db.rows import clean, fields, row
 from orchestrator.adapters.db.statements import insert_new, upsert
-from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, META, NODE_EVENTS, NODE_GPU_SAMPLES, NODES
+from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS, META, NODE_EVENTS, NODE_GPU_SAMPLES, NODES
 from orchestrator.core.gpu_use import GpuSample
 from orchestrator.core.ledger.idle import Hours
 from orchestrator.core.model import Node, NodeState, Wish
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import DAY, Alarms, Cordon, NodeEvent, NodeRecord
+from orchestrator.core.nodes.records import DAY, Alarms, Cordon, NodeEvent, NodeRecord, Submitter
 from orchestrator.core.notices import about_nodes, own_cordons
 from orchestrator.core.states import AttemptState
 from orchestrator.errors import Conflict
@@ -78,6 +78,11 @@ class SqlNodes:
     def alarms(self) -> Alarms:
         with reading(self._engine) as connection:
             return Alarms(**{key: json.loads(text) for key, text in connection.execute(_ALARMS)})
+
+    def submitters(self, job_ids: Collection[str]) -> dict[str, Submitter]:
+        query = select(JOBS.c.id, JOBS.c.project, JOBS.c.user).where(JOBS.c.id.in_(job_ids))
+        with reading(self._engine) as connection:
+            return {job.id: Submitter(job.project, job.user) for job in connection.execute(query)}
 
     def blaming(self, after: int, since: float) -> list[tuple[int, Incident]]:
         with reading(self._engine) as connection:

@@ -134,7 +134,7 @@ def _stays(record: NodeRecord, worst: Condition, alarms: Alarms) -> str:
     if (worst.type, worst.subject) in record.ignored:
         return "It keeps taking jobs, because it was uncordoned with force"
     if worst.type in (ServerCondition.SUSPECT, ServerCondition.FLAPPING):
-        return "It keeps taking jobs, because too few other nodes do"
+        return "It keeps taking jobs, because too few other nodes do, or no check and no second project has confirmed the fault"
     return "It keeps taking jobs"
 
 

@@ -1,7 +1,7 @@
 """Decides when a node gets an active check, and what follows from the result. PURE.
 
-Invariants: a check under load starts only on a cordoned node without jobs; KeepStep lifts its own cordon only after such a check has
-passed; a check without a result proves nothing; a failed check never moves a running job.
+Invariants: a check under load starts only on a cordoned or suspect node without jobs; KeepStep lifts its own cordon only after such a check
+has passed; a check without a result proves nothing; a failed check never moves a running job.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ def request(change: NodeChange, report: HealthReport | None, new_strikes: Sequen
     record, now = change.record, change.now
     if not record.reachable:
         change.set(pending_check=None, pending_clear=None)  # a late clear would hide what the monitor finds when it rejoins
+    if busy and record.cordon is None and record.pending_check and record.pending_check.level is CheckLevel.LOAD:
+        change.set(pending_check=None)  # replacements wait for no check, and new jobs must not wait for their end
     if not record.is_worker or record.pending_check or record.pending_clear or record.needs_repair:
         return
     gpus, last = record.seen.gpus > 0, record.last_check
@@ -40,8 +42,19 @@ def request(change: NodeChange, report: HealthReport | None, new_strikes: Sequen
         return
     elif new_strikes and (last is None or now - last.at >= RETRY_S):
         change.set(pending_check=PendingCheck(CheckLevel.QUICK, now, network=gpus, jobs_wait=gpus))
+    elif not busy and _suspect_is_due(record, now):
+        change.set(pending_check=PendingCheck(CheckLevel.LOAD, now, network=True, jobs_wait=True))
     elif not busy and (last is None or last.node_id != record.seen.id or now - last.at >= (_retry_s(record) or FRESH_S)):
         change.set(pending_check=PendingCheck(CheckLevel.QUICK, now, jobs_wait=gpus, routine=True))
+
+
+def _suspect_is_due(record: NodeRecord, now: float) -> bool:
+    """Return whether to check a suspect node that still takes jobs under load. The pause keeps forged strikes from blocking it."""
+    if record.suspicion is None:
+        return False
+    last = record.last_check
+    tried_at = last.at if last is not None and last.level is CheckLevel.LOAD else 0.0
+    return now >= max(record.suspicion.since + PROBATION_S, tried_at + FRESH_S)
 
 
 def return_check_at(record: NodeRecord) -> float | None:
@@ -79,7 +92,7 @@ def finish(change: NodeChange, results: tuple[CheckResult, ...], busy: bool) -> 
     launches_fail = any(strike.cause in LAUNCH_CAUSES for strike in before.strikes)
     for result in results:
         if result.status is CheckStatus.FAILED:
-            _fail(change, result, proven=result.name not in SHARED and (launches_fail or not busy or result.name not in DISTURBED))
+            _fail(change, result, proven=_proves_fault(result, before, launches_fail, busy))
         elif result.status is CheckStatus.PASSED and (asked.level is CheckLevel.LOAD or before.automatic is None):
             change.set_condition(ServerCondition.CHECK_FAILED, None, result.name)
     # A check that once failed must pass. It is not enough that it was skipped.
@@ -97,6 +110,12 @@ def finish(change: NodeChange, results: tuple[CheckResult, ...], busy: bool) -> 
         and not (still_failed or before.needs_repair)
     ):
         _take_back(change)
+
+
+def _proves_fault(failed: CheckResult, record: NodeRecord, launches_fail: bool, busy: bool) -> bool:
+    if failed.name in SHARED:  # the node may lack the mount
+        return launches_fail and record.suspicion is not None
+    return launches_fail or not busy or failed.name not in DISTURBED
 
 
 def _fail(change: NodeChange, result: CheckResult, proven: bool) -> None:

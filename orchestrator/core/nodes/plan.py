@@ -26,6 +26,7 @@ from orchestrator.core.nodes.records import (
     NodeReason,
     NodeRecord,
     ServerCondition,
+    Submitter,
 )
 from workers.contract.health import CheckResult, HealthReport
 from workers.contract.messages import Incident
@@ -47,6 +48,7 @@ class NodeWorld:
     checked: Mapping[str, tuple[CheckResult, ...]] = field(default_factory=dict)  # results of pending checks
     cleared: Collection[str] = ()  # nodes whose pending clear is done
     bundles: Mapping[str, str | None] = field(default_factory=dict)  # by job id
+    submitters: Mapping[str, Submitter] = field(default_factory=dict)  # by job id, for the jobs of ``incidents``
 
 
 @dataclass(frozen=True)
@@ -78,7 +80,7 @@ def plan_nodes(world: NodeWorld, now: float) -> NodePlan:
             change.set(pending_clear=None)
         if name in world.checked:
             checks.finish(change, world.checked[name], name in busy)
-        strikes[name] = suspects.add_strikes(change, blamed.get(name, ()), world.bundles)
+        strikes[name] = suspects.add_strikes(change, blamed.get(name, ()), world.bundles, world.submitters)
     tripped = _cordon_all(changes.values(), world.alarms, now)
     for name, change in changes.items():
         checks.request(change, world.reports.get(name), strikes[name], name in busy)

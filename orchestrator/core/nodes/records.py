@@ -77,6 +77,14 @@ class Cordon:
 
 
 @dataclass(frozen=True)
+class Submitter:
+    """Who stands behind a job."""
+
+    project: str
+    user: str
+
+
+@dataclass(frozen=True)
 class Strike:
     """A failure of a job that was blamed on the node."""
 
@@ -85,6 +93,7 @@ class Strike:
     attempt: int
     cause: str
     program: str  # the job's code bundle, or its id if that is unknown
+    submitter: Submitter | None = None  # None: unknown
 
 
 @dataclass(frozen=True)
@@ -188,6 +197,11 @@ class NodeRecord:
     def faults(self) -> list[Condition]:
         """The conditions that call for a cordon or a drain, the worst first."""
         return [c for c in self.conditions if c.action in WISH_OF and (c.type, c.subject) not in self.ignored]
+
+    @property
+    def suspicion(self) -> Condition | None:
+        """Its condition Suspect, which may only warn."""
+        return next((c for c in self.found if c.type == ServerCondition.SUSPECT), None)
 
     @property
     def needs_repair(self) -> bool:

@@ -1,6 +1,8 @@
 """Finds nodes that look healthy but keep failing jobs, or keep leaving the cluster. PURE.
 
-Invariant: the last nodes of a cluster are not cordoned on suspicion, unless they would fail the whole queue.
+Invariants
+- A job can cause or forge any strike. So strikes cordon a node only if they come from several projects and several users.
+- The last nodes of a cluster are not cordoned on suspicion, unless they would fail the whole queue.
 """
 
 from __future__ import annotations
@@ -8,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from orchestrator.core.nodes.records import DAY, NodeChange, NodeReason, NodeRecord, ServerCondition, Strike
+from orchestrator.core.nodes.records import DAY, NodeChange, NodeReason, NodeRecord, ServerCondition, Strike, Submitter
 from workers.contract.health import Condition, HealthAction
 from workers.contract.messages import FailureClass, Incident
 from workers.policy.verdict import KILLS
@@ -26,7 +28,8 @@ MAX_STRIKES = 50  # kept per node
 FLAPS, FLAP_WINDOW_S = 3, 600.0
 # A cordon on suspicion must leave this many nodes. A node that cannot start jobs is worth less than one that sometimes fails them.
 KEEP_NODES, KEEP_NODES_AFTER_LAUNCHES = 2, 1
-QUEUE_JOBS, QUEUE_WINDOW_S = 3, 600.0  # if so many jobs cannot start, the others are better off waiting, even for the last node
+QUEUE_WITNESSES, QUEUE_WINDOW_S = 3, 600.0  # if so many cannot start jobs, the queue is better off waiting, even for the last node
+BARRED_S = HOUR  # after its last failed launch on a suspect node, a project waits this long for other nodes
 
 
 def gives_strike(incident: Incident) -> bool:
@@ -36,13 +39,16 @@ def gives_strike(incident: Incident) -> bool:
     return plausible and incident.kind is FailureClass.INFRASTRUCTURE and incident.drill is None and signal not in KILLS
 
 
-def add_strikes(change: NodeChange, incidents: Iterable[tuple[int, Incident]], bundles: Mapping[str, str | None]) -> list[Strike]:
+def add_strikes(
+    change: NodeChange, incidents: Iterable[tuple[int, Incident]], bundles: Mapping[str, str | None], submitters: Mapping[str, Submitter]
+) -> list[Strike]:
     """Count the ``incidents`` that blame this node, each with its id, and drop old strikes. Return the new strikes."""
     new, now = [], change.now
     for number, incident in incidents:
         if number > change.record.incidents_seen and gives_strike(incident):
             program = bundles.get(incident.job_id) or incident.job_id
-            new.append(Strike(min(incident.at, now), incident.job_id, incident.attempt, incident.cause, program))
+            submitter = submitters.get(incident.job_id)
+            new.append(Strike(min(incident.at, now), incident.job_id, incident.attempt, incident.cause, program, submitter))
             change.set(incidents_seen=number)
             change.log(NodeReason.STRIKE, f"{incident.job_id} failed here ({incident.cause})")  # all users read this, so no error text
     strikes = tuple(strike for strike in (*change.record.strikes, *new) if now - strike.at < STRIKE_LIFE_S)
@@ -74,6 +80,20 @@ def score(strikes: Iterable[Strike], now: float) -> float:
     return sum({strike.job_id: 0.5 ** (max(0.0, now - strike.at) / HALF_LIFE_S) for strike in strikes}.values(), 0.0)
 
 
+def count_witnesses(strikes: Iterable[Strike]) -> int:
+    """Return how many independent parties gave these strikes. One project is one party, and so is one user."""
+    submitters = {strike.submitter for strike in strikes if strike.submitter is not None}
+    return min(len({one.project for one in submitters}), len({one.user for one in submitters}))
+
+
+def barred_projects(record: NodeRecord, now: float) -> set[str]:
+    """Return the projects whose jobs should wait for other nodes. A node that fails every launch is always the first to be free."""
+    if record.suspicion is None:
+        return set()
+    launches = [strike for strike in record.strikes if strike.cause in LAUNCH_CAUSES and now - strike.at < BARRED_S]
+    return {strike.submitter.project for strike in launches if strike.submitter is not None}
+
+
 def judge(change: NodeChange, excused: Collection[Strike], others: int) -> None:
     """Begin or end the conditions Suspect and Flapping. ``excused``: see ``faults_of_jobs``. ``others``: other nodes that take jobs."""
     record = change.record
@@ -91,7 +111,7 @@ def _suspect(strikes: Sequence[Strike], others: int, now: float) -> Condition | 
     attempts = {(strike.job_id, strike.attempt) for strike in launches if now - strike.at < DAY}
     if score(launches, now) >= SUSPECT_SCORE or len(attempts) >= FAILED_LAUNCHES:
         strikes, keep, reason, what = launches, KEEP_NODES_AFTER_LAUNCHES, "FailedLaunches", "could not start"
-        if len({s.job_id for s in launches if s.cause == "cannot_start" and now - s.at < QUEUE_WINDOW_S}) >= QUEUE_JOBS:
+        if count_witnesses(s for s in launches if s.cause == "cannot_start" and now - s.at < QUEUE_WINDOW_S) >= QUEUE_WITNESSES:
             keep = 0
     elif score(strikes, now) >= SUSPECT_SCORE:
         keep, reason, what = KEEP_NODES, "FailedJobs", "failed"
@@ -101,19 +121,22 @@ def _suspect(strikes: Sequence[Strike], others: int, now: float) -> Condition | 
     message = f"{len(jobs)} different jobs {what} on it." if len(jobs) > 1 else f"A job {what} on it in {len(attempts)} attempts."
     evidence = ", ".join(f"{job} ({cause})" for job, cause in list(jobs.items())[-5:])
     remedy = f"Find the cause with `keepstep incidents {strikes[-1].job_id}` and repair it."
-    return ServerCondition.SUSPECT.condition(_action(others, keep), reason, message, remedy, now, evidence)
+    is_confirmed = count_witnesses(strike for strike in strikes if now - strike.at < HALF_LIFE_S) > 1
+    return ServerCondition.SUSPECT.condition(_action(is_confirmed, others, keep), reason, message, remedy, now, evidence)
 
 
 def _flapping(record: NodeRecord, others: int, now: float) -> Condition | None:
     # Ray misses short outages, and every job on the node reports the same one. So the witness that saw the most counts.
-    by_job = Counter(s.job_id for s in record.strikes if s.cause == "node_lost" and now - s.at < FLAP_WINDOW_S)
+    reported = [strike for strike in record.strikes if strike.cause == "node_lost" and now - strike.at < FLAP_WINDOW_S]
+    by_job = Counter(strike.job_id for strike in reported)
     losses = max([len(record.losses), *by_job.values()])
     if losses < FLAPS:
         return None
     message = f"It was lost {losses} times within {FLAP_WINDOW_S / 60:g} minutes."
     remedy = "Check its network link, its power and the log of its Ray worker."
-    return ServerCondition.FLAPPING.condition(_action(others, KEEP_NODES), "RepeatedLosses", message, remedy, now)
+    is_confirmed = len(record.losses) >= FLAPS or count_witnesses(reported) > 1
+    return ServerCondition.FLAPPING.condition(_action(is_confirmed, others, KEEP_NODES), "RepeatedLosses", message, remedy, now)
 
 
-def _action(others: int, keep: int) -> HealthAction:
-    return HealthAction.CORDON if others >= keep else HealthAction.WARN
+def _action(is_confirmed: bool, others: int, keep: int) -> HealthAction:
+    return HealthAction.CORDON if is_confirmed and others >= keep else HealthAction.WARN

@@ -9,6 +9,7 @@ from functools import cache
 from orchestrator.core.model import Job, Node, NodeState, Wish, World
 from orchestrator.core.nodes.checks import awaits_first_check, jobs_wait
 from orchestrator.core.nodes.records import NodeRecord
+from orchestrator.core.nodes.suspects import barred_projects
 from orchestrator.core.resources import Need, holds, need_per_node, room
 from orchestrator.core.scheduling.answers import Placement, Waiting
 
@@ -23,7 +24,11 @@ def apply_cordons(world: World, records: Mapping[str, NodeRecord], now: float, m
     nodes = tuple(replace(node, wish=record.wish, deadline=record.deadline) if record and record.cordon else node for node, record in known)
     in_check = frozenset(node.id for node, r in known if r and (jobs_wait(r, now) or (monitored and awaits_first_check(r, now))))
     sick = {node.id: r.automatic.reason for node, r in known if r and r.automatic and r.automatic.wish is Wish.DRAINING}
-    return replace(world, nodes=nodes, in_check=in_check, sick=sick)
+    barred: dict[str, set[str]] = {}
+    for record in records.values():
+        for project in barred_projects(record, now):
+            barred.setdefault(project, set()).add(record.seen.id)
+    return replace(world, nodes=nodes, in_check=in_check, sick=sick, barred=barred)
 
 
 def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Job], world: World) -> dict[str, Placement | Waiting]:
@@ -36,10 +41,16 @@ def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Jo
         cordoned = _listed([n for n in fitting if n.wish is not Wish.SCHEDULABLE], "cordoned, see `keepstep node list`")
         return cordoned + _listed([n for n in fitting if n.wish is Wish.SCHEDULABLE], "in a health check")
 
+    @cache
+    def name_barred(project: str) -> str:
+        barred = [node for node in world.nodes or () if node.id in world.barred.get(project, ()) and node.wish is Wish.SCHEDULABLE]
+        return _listed(barred, "avoided, because jobs of this project could not start there")
+
     explained = dict(answers)
-    for job in jobs if closed else ():
+    for job in jobs if closed or world.barred else ():
         if isinstance(answer := answers.get(job.id), Waiting):
-            explained[job.id] = answer._replace(message=preface(need_per_node(job.spec.resources)) + answer.message)
+            nodes = preface(need_per_node(job.spec.resources)) + name_barred(job.project)
+            explained[job.id] = answer._replace(message=nodes + answer.message)
     return explained
 
 

@@ -11,6 +11,7 @@ from orchestrator.core.estimates import estimated_starts, steady
 from orchestrator.core.model import Attempt, Job, World
 from orchestrator.core.nodes.waiting import name_closed_nodes
 from orchestrator.core.scheduling.answers import Placement, Waiting
+from orchestrator.core.scheduling.contenders import Request
 from orchestrator.core.scheduling.demand import Demand, demand
 from orchestrator.core.scheduling.explanations import explain
 from orchestrator.core.scheduling.pool import Pool
@@ -59,12 +60,21 @@ def decide_queue(world: World, waiting: Iterable[Job], now: float) -> Decided:
     # A node in a check counts as full, not as missing, so that a large job keeps its reservation.
     usable = (replace(node, free_cpus=0) if node.id in world.in_check else node for node in world.nodes)
     pool = Pool(rooms(usable, world.attempts.values(), world.groups))
+    pending = {job.id: job for job in queue}
+    requests = [_bar_suspect_nodes(one, world, pool) if one.id in pending else one for one in requests]
     holders = [holder(job, attempt, world, nodes, now) for job, attempt in running]
     decided = schedule(requests, holders, pool, {node.id: node.gpu_type or "" for node in world.nodes if node.gpus}, world.rules, now)
-    pending = {job.id: job for job in queue}
     jobs = {job.id: job for job in world.jobs} | pending
     found = _with_estimates(explain(decided, jobs, pending), decided, jobs, running, now)
     return Decided(answers | name_closed_nodes(found, queue, world), decided, jobs, demand(decided, holders))
+
+
+def _bar_suspect_nodes(request: Request, world: World, pool: Pool) -> Request:
+    """Keep a new attempt off the nodes on which its project could not start jobs, unless it can run nowhere else."""
+    barred = world.barred.get(request.project)
+    if barred and pool.nearest(request.need, request.fewest, barred):
+        return replace(request, barred=frozenset(barred))
+    return request
 
 
 def as_reported(world: World) -> World:

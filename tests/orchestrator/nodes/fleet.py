@@ -8,7 +8,7 @@ from typing import Any
 
 from orchestrator.core.nodes.advice import Advice, advise
 from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
-from orchestrator.core.nodes.records import Alarms, NodeChange, NodeEvent, NodeRecord
+from orchestrator.core.nodes.records import Alarms, NodeChange, NodeEvent, NodeRecord, Submitter
 from tests.orchestrator.make import NOW, node
 from workers.contract.health import CheckResult, CheckStatus, Condition, ConditionStatus, HealthAction, HealthReport, Severity
 from workers.contract.messages import FailureClass, FollowUp, Incident
@@ -27,7 +27,7 @@ def failure(job: str = "job-a", **changes: Any) -> Incident:
 
 
 class Fleet:
-    """Nodes n0, n1, ... that have just passed their first check."""
+    """Nodes n0, n1, ... that have just passed their first check. Each job has its own project and user, unless ``submitters`` has it."""
 
     def __init__(self, size: int = 3, gpus: int = 0) -> None:
         self.now, self.alarms, self.busy = NOW, Alarms(), set[str]()
@@ -36,6 +36,7 @@ class Fleet:
         self.records: dict[str, NodeRecord] = {}
         self.events: list[NodeEvent] = []
         self.incidents: list[Incident] = []
+        self.submitters: dict[str, Submitter] = {}
         self.look()
         self.look(checked=dict.fromkeys(self.nodes, PASSED))
         self.events.clear()
@@ -60,6 +61,7 @@ class Fleet:
         """Every pass gets all incidents again, like the first pass of a new server."""
         self.now += seconds
         incidents = list(enumerate(self.incidents, 1))
+        news["submitters"] = {one.job_id: Submitter(one.job_id, one.job_id) for one in self.incidents} | self.submitters
         plan = plan_nodes(
             NodeWorld(self.records, [*self.nodes.values()], self.alarms, self.busy, self.reports, incidents, **news), self.now
         )

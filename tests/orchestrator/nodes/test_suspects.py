@@ -8,11 +8,17 @@ from typing import Any
 import pytest
 
 from orchestrator.core.lost_attempts import MIN_RELAUNCHES
+from orchestrator.core.model import World
 from orchestrator.core.nodes import verbs
 from orchestrator.core.nodes.checks import PROBATION_S
-from orchestrator.core.nodes.records import DAY
+from orchestrator.core.nodes.records import DAY, Submitter
 from orchestrator.core.nodes.suspects import gives_strike
-from tests.orchestrator.nodes.fleet import PASSED, Fleet, failure
+from orchestrator.core.nodes.waiting import apply_cordons
+from orchestrator.core.scheduling.answers import Placement, Waiting
+from orchestrator.core.scheduling.queue import decide_queue
+from tests.orchestrator.make import job as new_job
+from tests.orchestrator.make import spec
+from tests.orchestrator.nodes.fleet import FAILED, PASSED, UNKNOWN, Fleet, failure
 from workers.contract.messages import FailureClass
 
 STRIKES = {
@@ -53,7 +59,8 @@ def test_what_gives_a_strike(incident: dict[str, Any], strike: bool) -> None:
         (3, "abc", 0, "node_lost", "healthy"),
         (3, "ab", 0.01, "node_lost", "cordoned"),
         (3, "aa", 0, "node_lost", "healthy"),
-        (3, "aaa", 0, "node_lost", "cordoned"),
+        (3, "aaa", 0, "node_lost", "warning"),
+        (3, "aaab", 0, "node_lost", "cordoned"),
         (3, "aaa", 0.01, "node_lost", "healthy"),
     ],
 )
@@ -65,12 +72,60 @@ def test_when_strikes_cordon(size: int, jobs: str, apart_days: float, cause: str
     assert (fleet.advice.status, fleet.reasons.count("Strike")) == (status, len(jobs))
 
 
-def test_the_only_free_node_does_not_get_a_jobs_last_attempt() -> None:
-    fleet = Fleet()
+def place(fleet: Fleet, project: str) -> Placement | Waiting:
+    """Return the scheduler's answer to a job of one node."""
+    world = apply_cordons(World((), {}, {}, tuple(fleet.nodes.values())), fleet.records, fleet.now)
+    (answer,) = decide_queue(world, [new_job(project=project, spec=spec(resources={"nodes": 1}))], fleet.now).answers.values()
+    return answer
+
+
+def fail_launches(fleet: Fleet) -> None:
     for attempt in range(1, MIN_RELAUNCHES + 1):
-        assert not fleet.cordoned
         fleet.blame("a", "a", cause="cannot_start", attempt=attempt)
-    assert (fleet.cordoned, fleet.advice.why) == (["n0"], "A job could not start on it in 3 attempts.")
+
+
+def test_the_only_free_node_does_not_get_a_jobs_last_attempt() -> None:
+    fleet = Fleet(2)
+    fleet.nodes["n1"] = replace(fleet.nodes["n1"], free_cpus=0)
+    fail_launches(fleet)
+    fleet.checked(PASSED)
+    assert (fleet.cordoned, fleet.advice.why) == ([], "A job could not start on it in 3 attempts.")
+    assert place(fleet, "a").message.startswith("node n0 is avoided, because jobs of this project could not start there; ")
+    assert isinstance(place(fleet, "b"), Placement)
+    del fleet.nodes["n1"]
+    assert isinstance(place(fleet, "a"), Placement)
+
+
+def test_a_node_without_the_storage_is_cordoned_for_one_person() -> None:
+    fleet = Fleet()
+    fail_launches(fleet)
+    fleet.checked((replace(FAILED[0], name="storage"),))
+    assert fleet.cordoned == ["n0"]
+
+
+@pytest.fixture
+def in_check() -> Fleet:
+    """Two jobs of one person have crashed on n0, which now gets a check under load."""
+    fleet = Fleet()
+    fleet.submitters = dict.fromkeys("ab", Submitter("default", "admin"))
+    fleet.blame("a", "b", cause="hardware")
+    fleet.look(PROBATION_S - 1)
+    assert fleet.n0.pending_check is None
+    fleet.look()
+    assert (fleet.n0.pending_check.level, fleet.cordoned) == ("load", [])
+    return fleet
+
+
+@pytest.mark.parametrize(("results", "status"), [(PASSED, "healthy"), (FAILED, "cordoned"), (UNKNOWN, "warning")])
+def test_a_check_under_load_settles_one_persons_suspicion(in_check: Fleet, results: Any, status: str) -> None:
+    in_check.checked(results)
+    assert (in_check.advice.status, in_check.n0.pending_check) == (status, None)
+
+
+def test_a_replacement_ends_the_check_of_a_suspect(in_check: Fleet) -> None:
+    in_check.busy = {"n0"}
+    in_check.look()
+    assert in_check.n0.pending_check is None
 
 
 def test_jobs_that_fail_everywhere_cordon_nothing() -> None:

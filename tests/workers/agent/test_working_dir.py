@@ -151,7 +151,7 @@ def test_a_bundle_that_comes_back_whole_is_taken_at_the_next_try(storage: Path, 
 
 def test_a_path_that_is_a_file(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(CannotPrepare, match="cannot create") as caught:
+    with pytest.raises(CannotPrepare, match=r"checkpoint\.storage: the job cannot write") as caught:
         prepare(str(tmp_path / "file" / "job-x"), "job-x", None)
     assert not isinstance(caught.value, UnusableJob)
 

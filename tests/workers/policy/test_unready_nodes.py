@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -98,3 +99,20 @@ def test_a_working_directory_that_cannot_be_made_is_tried_again(
             assert (reported.ready, reported.problem_kind if reported.problem else None) == (kind is None, kind)
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("refusing", "facts", "started_at", "outcome"),
+    [
+        pytest.param(2, {}, None, Outcome.FAILED, id="a new job"),
+        pytest.param(1, {}, None, Outcome.LOST, id="the mount of one node"),
+        pytest.param(2, {}, NOW - 9, Outcome.LOST, id="this attempt has trained"),
+        pytest.param(2, {"first_generation": 1}, None, Outcome.LOST, id="an earlier attempt has"),
+        pytest.param(2, {"names_storage": False}, None, Outcome.LOST, id="the server's storage"),
+    ],
+)
+def test_when_a_refusing_storage_ends_the_job(refusing: int, facts: Any, started_at: float | None, outcome: Outcome) -> None:
+    nodes = [replace(unready(index, NODE), storage_refused=True) if index < refusing else status(index) for index in range(2)]
+    given = replace(spec(nodes=2), **{"names_storage": True, "first_generation": 0} | facts)
+    before = replace(group(Stage.WARMING, NOW - 1, given=given), started_at=started_at)
+    assert decide_group(before, look(*nodes), NOW).group.outcome is outcome
