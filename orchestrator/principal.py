@@ -35,6 +35,10 @@ class Principal:
         """The subject of a sentence in a job's history."""
         return "KeepStep" if self.user == KEEPSTEP else "a user" if self.token is None else f"user {self.user}"
 
+    @property
+    def token_id(self) -> str | None:
+        return None if self.token is None else self.token.id
+
     def reach(self, permission: Permission) -> frozenset[str] | None:
         """Return the projects in which the user has a permission; None: in all."""
         return reach(self.role, self.projects, permission)

@@ -69,6 +69,7 @@ class Token:
     created_at: float
     expires_at: float
     last_used_at: float | None = None
+    created_with: str | None = None  # id of the token with which it ends; None: the server's own, or single sign-on
 
 
 @dataclass(frozen=True)

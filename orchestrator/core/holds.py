@@ -27,7 +27,7 @@ def hold(job: Job, sets: Mapping[str, Job], projects: Mapping[str, Project], now
     owner = sets.get(job.member_of)
     if rests(job):
         return at_rung(job)
-    if owner is not None and owner.desired is Desired.SUSPEND:
+    if owner is not None and (owner.desired is Desired.SUSPEND or owner.suspended_by):
         return Hold(Reason.SUSPENDED, f"{owner.kind} {owner.id} is suspended", f"run `keepstep resume {owner.id}`")
     for limited in (job, owner):
         if limited is not None and (limit := limited.cost_limit) is not None and limit.reached:

@@ -50,9 +50,9 @@ class Pause:
 
 @dataclass(frozen=True)
 class Job:
-    """A job, or a set of jobs. After creation, the service writes ``desired``, ``grace_s``, ``forced``, ``deleting_at`` and
-    ``spec.preemptible``, a member's set ``stop_at``, and the reconciler the status. ``version`` detects conflicts, except for
-    ``cost_limit``, which guards itself.
+    """A job, or a set of jobs. After creation, the service writes ``desired``, ``grace_s``, ``forced``, ``suspended_by``,
+    ``deleting_at`` and ``spec.preemptible``, a member's set ``stop_at``, and the reconciler the status. ``version`` detects conflicts,
+    except for ``cost_limit``, which guards itself.
 
     Times are Unix seconds. ``attempt`` is the number of the newest attempt, 0 before the first.
     """
@@ -68,6 +68,7 @@ class Job:
     desired: Desired = Desired.RUN
     grace_s: float | None = None  # from the cancel request; None: the spec's
     forced: bool = False  # the cancel request skips the final checkpoint
+    suspended_by: str | None = None  # the operator whose suspension only operators may end; it outlasts a cancel
     suspended_at: float | None = None  # start of the current suspension, or of the wait after a preemption
     suspended_s: float = 0.0  # total length of earlier suspensions since it first ran
     resumed_at: float | None = None  # when it was last put back into the queue

@@ -82,6 +82,7 @@ class Target:
     created_at: float
     health: Health = Health()
     id: int | None = None  # assigned by the store, never used twice
+    created_with: str | None = None  # id of the token with which it ends; None: the server's own
 
     def wants(self, notice: Notice) -> bool:
         concerns = self.project in (ALL_PROJECTS, notice.project, *notice.affected)

@@ -22,7 +22,7 @@ from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core import chains
-from orchestrator.core.access import AuditEntry
+from orchestrator.core.access import AuditEntry, Permission
 from orchestrator.core.cost_limits import CostLimit, money
 from orchestrator.core.holds import hold
 from orchestrator.core.lifecycle import grace_of
@@ -43,7 +43,7 @@ from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.studies.compare import rivals
 from orchestrator.core.studies.trials import study_name
 from orchestrator.core.verbs import REFUSALS, Effect, Verb, effect
-from orchestrator.errors import Conflict, Gone, KeyReused, Locked, NotFound, Refused, Unavailable
+from orchestrator.errors import Conflict, Forbidden, Gone, KeyReused, Locked, NotFound, Refused, Unavailable
 from orchestrator.jobs.admission import admit
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.costs import Costs
@@ -277,23 +277,38 @@ class Service(OnBehalf):
         return self._intend(ref, Verb.CANCEL, Reason.CANCEL_REQUESTED, wanted)
 
     def suspend(self, ref: str) -> Job:
-        """Save a job's state and free its nodes until ``resume``.
+        """Save a job's state and free its nodes until ``resume``. If an operator suspends another user's job, only operators resume it.
 
         Raises NotFound, Refused ``job_is_final``, ``job_is_cancelling``, ``ambiguous_name``.
         """
-        text = f"{self.principal.who} suspended the job"
-        return self._intend(ref, Verb.SUSPEND, Reason.SUSPEND_REQUESTED, lambda job: (replace(job, desired=Desired.SUSPEND), text))
+
+        def wanted(job: Job) -> tuple[Job, str]:
+            if self._is_operator and self.principal.user != job.user:
+                job = replace(job, suspended_by=self.principal.user)
+            return replace(job, desired=Desired.SUSPEND), f"{self.principal.who} suspended the job"
+
+        return self._intend(ref, Verb.SUSPEND, Reason.SUSPEND_REQUESTED, wanted)
 
     def resume(self, ref: str) -> Job:
         """Put a suspended job back into the queue. One that is still being suspended follows when that is done. Raises like ``suspend``,
-        and Refused ``job_is_held``."""
+        Forbidden, and Refused ``job_is_held``."""
 
         def wanted(job: Job) -> tuple[Job, str]:
+            self._respect_suspension(job, job.suspended_by, Verb.RESUME)
             if job.state is JobState.SUSPENDED and job.desired is Desired.RUN and self._is_held(job):
                 raise Refused("job_is_held", f"job {job.id} cannot resume: it is {job.message}")
-            return replace(job, desired=Desired.RUN), f"{self.principal.who} resumed the job"
+            return replace(job, desired=Desired.RUN, suspended_by=None), f"{self.principal.who} resumed the job"
 
         return self._intend(ref, Verb.RESUME, EventReason.RESUME_REQUESTED, wanted)
+
+    @property
+    def _is_operator(self) -> bool:
+        """KeepStep itself does not count: it suspends and resumes trials for the owner of a study."""
+        return self.principal != SERVER and self.principal.may(Permission.OPERATE)
+
+    def _respect_suspension(self, job: Job, operator: str | None, verb: Verb) -> None:
+        if operator is not None and not self._is_operator:
+            raise Forbidden(f"a suspension by {operator} applies to {job.kind} {job.id}; ask an operator or an admin to {verb} it")
 
     def _is_held(self, job: Job) -> bool:
         return hold(job, {one.id: one for one in self._store.sets.open()}, self._store.projects.all(), self._clock.now()) is not None
@@ -343,11 +358,12 @@ class Service(OnBehalf):
         """Create a job with the spec and secrets of an ended one, and ``changes`` ({dotted field name: value}). Return it and whether it is
         new: while a retry is active, the same request returns it. Starts from the checkpoint of ``step``, by default the newest intact one.
 
-        Raises NotFound, KeyReused, InvalidSpec, Refused ``job_not_final``, ``no_sound_checkpoint``, ``checkpoint_damaged``,
+        Raises NotFound, Forbidden, KeyReused, InvalidSpec, Refused ``job_not_final``, ``no_sound_checkpoint``, ``checkpoint_damaged``,
         ``parent_deleted``, ``secrets_locked``, ``retry_is_active``, and the errors of ``submit`` for changed fields.
         """
         parent = self.job(ref)
         check(Verb.RETRY, parent)
+        self._respect_suspension(parent, self._queries.suspending_operator(parent), Verb.RETRY)
         spec = reopen_resources(parent.spec, parent.chosen)
         spec, new = without_values(with_changes(spec, changes)) if changes else (spec, {})
         chosen = open_fields(spec)

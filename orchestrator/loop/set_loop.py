@@ -28,7 +28,7 @@ from orchestrator.core.sets.state import Status
 from orchestrator.core.sets.sweep import has_result
 from orchestrator.core.states import Desired, JobState
 from orchestrator.core.studies.trials import Cluster, Trial
-from orchestrator.errors import Conflict, LeaseLost, NotFound, Refused, Unavailable
+from orchestrator.errors import Conflict, Forbidden, LeaseLost, NotFound, Refused, Unavailable
 from orchestrator.jobs.costs import Costs
 from orchestrator.jobs.event_log import log_events
 from orchestrator.jobs.measurements import Measurements
@@ -193,7 +193,7 @@ class SetLoop:
         """The next pass repeats what the job's state has overtaken."""
         service = self._service
         for job_id, desired in moves.requests.items():
-            with suppress(Refused, NotFound):
+            with suppress(Refused, NotFound, Forbidden):
                 if desired is Desired.CANCEL:
                     service.cancel(job_id, force=True)
                 else:

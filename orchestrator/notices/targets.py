@@ -51,7 +51,8 @@ class Targets(OnBehalf):
             sealed = self._vault.seal({"url": url} | ({"secret": secret} if secret else {}))
         except Locked as error:
             raise Unavailable(f"the URL cannot be encrypted: {error}") from error
-        target = self._with_events(Target(name, project, (), service_of(url), sealed, self._clock.now()), events)
+        target = Target(name, project, (), service_of(url), sealed, self._clock.now(), created_with=self.principal.token_id)
+        target = self._with_events(target, events)
         self._outbox.add_target(target)
         return target, secret
 

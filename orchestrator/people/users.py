@@ -77,13 +77,13 @@ class Users(OnBehalf):
         """Change a user's role, or replace their projects. Raises NotFound ``user_not_found``."""
         known = self._user(name)
         user = replace(known, role=role or known.role, projects=tuple(sorted(set(projects))) if projects else known.projects)
-        self._audit(user)
-        self._store.save_user(user)
+        self._audit(user, ended=self._store.save_user(user))
         return user
 
     def remove(self, name: str) -> None:
-        """Remove a user, and revoke all their tokens. Their jobs go on. Raises NotFound."""
-        self._store.remove_user(self._user(name).name)
+        """Remove a user, and revoke all their tokens as ``revoke`` does. Their jobs go on. Raises NotFound."""
+        ended = self._store.remove_user(self._user(name).name)
+        self.principal.audit(detail=f"ended {', '.join(ended) or 'no token'}")
 
     def _user(self, name: str) -> User:
         if (user := self._store.user(name)) is None:
@@ -91,8 +91,9 @@ class Users(OnBehalf):
             raise NotFound("user_not_found", own or f"there is no user {name!r}; `keepstep user list` lists them")
         return user
 
-    def _audit(self, user: User) -> None:
-        self.principal.audit(target=user.name, detail=f"role {user.role}, projects {', '.join(user.projects)}")
+    def _audit(self, user: User, ended: Sequence[str] = ()) -> None:
+        detail = f"role {user.role}, projects {', '.join(user.projects)}"
+        self.principal.audit(target=user.name, detail=f"{detail}; ended {', '.join(ended)}" if ended else detail)
 
     # tokens
 
@@ -112,23 +113,24 @@ class Users(OnBehalf):
         expires_at = now + days * DAY if self._is_admin or own is None else min(now + days * DAY, own.expires_at)
         token, secret = self._new_token(user, name, expires_at)
         self.principal.audit(target=token.id, detail=f"token {name!r} of user {user}")
-        self._store.add_token(token, _hashed(secret), now - EXPIRED_S)
+        self._store.add_token(token, _hashed(secret), now - EXPIRED_S, Permission.ADMINISTER if self._is_admin else Permission.VIEW)
         return token, secret
 
     def revoke(self, token_id: str) -> None:
-        """End a token, with the sessions that it started. Raises NotFound ``token_not_found``."""
+        """End a token, with the sessions, login links, tokens and targets that came from it. Raises NotFound ``token_not_found``."""
         found = self._store.find_token("id", token_id)
         if found is None or not (self._is_admin or found[0].user == self.principal.user):
             raise NotFound("token_not_found", f"there is no token with the id {token_id!r}; `keepstep token list` lists them")
-        self.principal.audit(detail=f"token {found[0].name!r} of user {found[0].user}")
-        self._store.remove_token(token_id)
+        ended = self._store.remove_token(token_id)
+        self.principal.audit(detail=", ".join(ended))
 
     @property
     def _is_admin(self) -> bool:
         return self.principal.may(Permission.ADMINISTER)
 
     def _new_token(self, user: str, name: str, expires_at: float) -> tuple[Token, str]:
-        return Token(secrets.token_hex(6), user, name, self._clock.now(), expires_at), f"ks_{secrets.token_urlsafe(32)}"
+        token = Token(secrets.token_hex(6), user, name, self._clock.now(), expires_at, created_with=self.principal.token_id)
+        return token, f"ks_{secrets.token_urlsafe(32)}"
 
 
 def _hashed(secret: str) -> str:

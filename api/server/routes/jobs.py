@@ -275,7 +275,8 @@ def suspend(here: ServerContext, ref: Ref) -> answers.Job:
 @router.post("/{ref}/resume", summary="Resume a suspended job", dependencies=[no_fields], responses=documented(404, 409, 413, 422))
 def resume(here: ServerContext, ref: Ref) -> answers.Job:
     """Puts a suspended job back into the queue. It continues from its newest checkpoint. Does nothing if the job is not suspended. Returns
-    409 if the job has ended or is being cancelled, or if a cost limit or its sweep holds it."""
+    409 if the job has ended or is being cancelled, or if a cost limit or its sweep holds it. Returns 403 to a submitter if an operator
+    has suspended it."""
     return _out(here, here.service.resume(ref))
 
 

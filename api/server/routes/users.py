@@ -91,14 +91,16 @@ def add_user(here: ServerContext, request: Request, asked: Annotated[UserRequest
 
 @router.post("/users/{name}", summary="Change a user", responses=documented(404, 413), openapi_extra=body(UserChange))
 def change_user(here: ServerContext, name: Name, asked: Annotated[UserChange, Depends(json_body(UserChange))]) -> answers.ChangedUser:
-    """The change applies at once to all their tokens and sessions."""
+    """The change applies at once to all their tokens and sessions. A former admin loses the tokens that they created for others, and
+    a former operator or admin their targets."""
     user = here.users.change(name, asked.role and UserRole(asked.role), asked.projects)
     return {**user_answer(user), "warning": here.projects.isolate_member(user)}
 
 
 @router.delete("/users/{name}", summary="Remove a user", status_code=204, responses=documented(404))
 def remove_user(here: ServerContext, name: Name) -> None:
-    """Revokes all their tokens. Their jobs go on, and their entries stay in the audit log."""
+    """Revokes all their tokens, and the tokens and targets that came from these.
+    Their jobs go on, and their entries stay in the audit log."""
     here.users.remove(name)
 
 
@@ -121,5 +123,5 @@ def add_token(here: ServerContext, request: Request, asked: Annotated[TokenReque
 def revoke_token(
     here: ServerContext, token_id: Annotated[str, Path(min_length=1, max_length=20, description="The token's id, 1 to 20 characters.")]
 ) -> None:
-    """The token and the sessions that it started end at once."""
+    """The token ends at once, with all sessions, login links, tokens and targets that came from it. The audit log names the last two."""
     here.users.revoke(token_id)

@@ -126,7 +126,7 @@ def set_user(
 
 @user.command("remove")
 def remove_user(name: UserName, reason: Reason = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Remove a user and revoke all their tokens. Their jobs go on."""
+    """Remove a user, with their tokens and all tokens and targets that came from these. Their jobs go on."""
     connect(state_dir, reason).remove_user(name)
     _done(f"User {name} is removed.", as_json)
 
@@ -166,9 +166,9 @@ def revoke_token(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """End a token at once, with the browser sessions that it started."""
+    """End a token at once, with all sessions, tokens and targets that came from it."""
     connect(state_dir, reason).revoke_token(token_id)
-    _done(f"Token {token_id} is revoked.", as_json)
+    _done(f"Token {token_id} is revoked, with all tokens and targets that came from it.", as_json)
 
 
 def audit(

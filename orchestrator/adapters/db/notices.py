@@ -16,10 +16,11 @@ from sqlalchemy import Connection, Engine, delete, func, insert, or_, select, up
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.leases import guard
 from orchestrator.adapters.db.pages import named
+from orchestrator.adapters.db.revocation import lock_creator
 from orchestrator.adapters.db.rows import clean, fields, row
 from orchestrator.adapters.db.statements import insert_new
 from orchestrator.adapters.db.tables import ATTEMPTS, DELIVERIES, INCIDENTS, JOBS, NOTICES, PROJECTS, TARGETS
-from orchestrator.core.access import ALL_PROJECTS
+from orchestrator.core.access import ALL_PROJECTS, Permission
 from orchestrator.core.notices import AFFECTED_S, Notice
 from orchestrator.core.projects import DEFAULT_PROJECT
 from orchestrator.core.targets import MAX_TARGETS, SETTING, Result, Target
@@ -71,8 +72,9 @@ class SqlOutbox:
             return {target_id: count for target_id, count in connection.execute(_WAITING)}  # noqa: C416
 
     def add_target(self, target: Target) -> None:
-        """Raises Refused."""
+        """Raises Refused, Forbidden."""
         with writing(self._engine) as connection:
+            lock_creator(connection, target.created_with, Permission.OPERATE)
             # With this lock, the project is not removed meanwhile. A later one of that name would inherit the target.
             project = select(PROJECTS.c.name).where(PROJECTS.c.name == target.project).with_for_update()
             if target.project not in (ALL_PROJECTS, DEFAULT_PROJECT) and connection.execute(project).first() is None:

@@ -9,10 +9,11 @@ from sqlalchemy import Connection, Engine, bindparam, delete, insert, select, up
 
 from orchestrator.adapters.db.engine import reading, writing
 from orchestrator.adapters.db.pages import named
+from orchestrator.adapters.db.revocation import forget_expired, lock_creator, revoke_beyond_role, revoke_tokens
 from orchestrator.adapters.db.rows import clean, fields, row
 from orchestrator.adapters.db.statements import insert_new
 from orchestrator.adapters.db.tables import OWNERS, PROJECTS, TOKENS, USERS
-from orchestrator.core.access import ALL_PROJECTS, Token, User, UserRole
+from orchestrator.core.access import ALL_PROJECTS, Permission, Token, User, UserRole
 from orchestrator.core.projects import Project
 
 _TOKEN = [column for column in TOKENS.columns if column.name != "sha256"]
@@ -21,7 +22,7 @@ _BY = {name: _WITH_USER.where(TOKENS.c[name] == bindparam("given")) for name in 
 
 
 class SqlPeople:
-    """Every method is one transaction. Thread-safe. Raises Unavailable."""
+    """Every method is one transaction. Thread-safe. Raises Unavailable. Methods that end tokens return like ``revoke_tokens``."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -38,22 +39,27 @@ class SqlPeople:
     def add_user(self, user: User, token: Token, sha256: str) -> bool:
         """Add a user with a first token, and any of their projects that is new. Return False if the name is taken."""
         with writing(self._engine) as connection:
+            lock_creator(connection, token.created_with, Permission.ADMINISTER)
             if not insert_new(connection, USERS, [row(USERS, user)], ("name",)):
                 return False
             _add_projects(connection, user)
             connection.execute(insert(TOKENS), row(TOKENS, token) | {"sha256": sha256})
         return True
 
-    def save_user(self, user: User) -> None:
+    def save_user(self, user: User) -> list[str]:
+        """Change a user, and end what only their old role could create."""
         with writing(self._engine) as connection:
             _add_projects(connection, user)
             connection.execute(update(USERS).where(USERS.c.name == user.name), row(USERS, user, ("role", "projects")))
+            return revoke_beyond_role(connection, user)
 
-    def remove_user(self, name: str) -> None:
+    def remove_user(self, name: str) -> list[str]:
         """Remove a user with all tokens. A later user of that name does not inherit their uploads."""
         with writing(self._engine) as connection:
             connection.execute(delete(OWNERS).where(OWNERS.c.owner == f"user:{name}"))
+            ended = revoke_tokens(connection, TOKENS.c.user == name)
             connection.execute(delete(USERS).where(USERS.c.name == name))
+        return ended
 
     def tokens(self, user: str | None) -> list[Token]:
         """Return the tokens of a user, or (None) of all, oldest first."""
@@ -61,15 +67,16 @@ class SqlPeople:
         with reading(self._engine) as connection:
             return [Token(**found) for found in connection.execute(query).mappings()]
 
-    def add_token(self, token: Token, sha256: str, expired_before: float) -> None:
-        """Add a token, and forget those that expired long ago."""
+    def add_token(self, token: Token, sha256: str, expired_before: float, needs: Permission = Permission.VIEW) -> None:
+        """Add a token, and forget those that expired long ago. Raises Forbidden if its creator has lost the permission ``needs``."""
         with writing(self._engine) as connection:
-            connection.execute(delete(TOKENS).where(TOKENS.c.expires_at < expired_before))
+            lock_creator(connection, token.created_with, needs)
+            forget_expired(connection, expired_before)
             connection.execute(insert(TOKENS), row(TOKENS, token) | {"sha256": sha256})
 
-    def remove_token(self, token_id: str) -> None:
+    def remove_token(self, token_id: str) -> list[str]:
         with writing(self._engine) as connection:
-            connection.execute(delete(TOKENS).where(TOKENS.c.id == token_id))
+            return revoke_tokens(connection, TOKENS.c.id == token_id)
 
     def find_token(self, by: str, given: str) -> tuple[Token, User] | None:
         """Return the token with this ``id`` or ``sha256``, even if it has expired, and its user."""

@@ -119,6 +119,12 @@ class JobQueries:
         is_active = JOBS.c.state.in_([state.value for state in JobState if not state.final])
         return [job.id for job in self._rows(select(JOBS.c.id).where(JOBS.c.member_of == set_id, is_active, *self._visible))]
 
+    def suspending_operator(self, job: Job) -> str | None:
+        """Return an operator who has suspended the job, its set, or one of its members."""
+        related = JOBS.c.id.in_([job.id, job.member_of]) | (JOBS.c.member_of == job.id)
+        found = self._rows(select(JOBS.c.suspended_by).where(related, JOBS.c.suspended_by.is_not(None)).limit(1))
+        return found[0].suspended_by if found else None
+
     def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
         """Return the names of these jobs by id, as far as the principal may view them."""
         return {job.id: job.name for job in self._rows(select(JOBS.c.id, JOBS.c.name).where(JOBS.c.id.in_(job_ids), *self._visible))}

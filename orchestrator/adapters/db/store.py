@@ -64,7 +64,7 @@ _log = logging.getLogger(__name__)
 
 _BUNDLE = re.compile(r'"bundle":"([0-9a-f]{64})"')
 _ATTEMPT_OPEN = sorted(state.value for state in AttemptState if state != AttemptState.ENDED)
-_INTENT = ("desired", "grace_s", "forced")
+_INTENT = ("desired", "grace_s", "forced", "suspended_by")
 _FIXED = (
     "id",
     "name",
@@ -170,7 +170,7 @@ class SqlStore(JobQueries):
         return value(Job, JOBS, named(JOBS, found[1:]))
 
     def save_intent(self, job: Job, event: Event, with_spec: bool = False) -> Job:
-        """Save ``desired``, ``grace_s``, ``forced`` and perhaps the spec. Raises Conflict if the job has changed since ``job.version``."""
+        """Save the fields in ``_INTENT`` and perhaps the spec. Raises Conflict if the job has changed since ``job.version``."""
         with writing(self._engine) as connection:
             saved = guarded_update(connection, job, (*_INTENT, "spec") if with_spec else _INTENT)
             insert_events(connection, job, [event])

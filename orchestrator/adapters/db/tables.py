@@ -81,6 +81,7 @@ JOBS = Table(
     _text("desired"),
     _double("grace_s", null=True),
     Column("forced", Boolean, nullable=False),
+    _text("suspended_by", null=True),
     _number("attempt"),
     _number("generation"),
     _number("step", null=True),
@@ -349,6 +350,7 @@ TARGETS = Table(
     _text("sealed", null=True),
     _instant("created_at"),
     _json("health"),
+    _text("created_with", null=True),
     UniqueConstraint("name"),
     sqlite_autoincrement=True,
 )
@@ -465,6 +467,7 @@ TOKENS = Table(
     _instant("created_at"),
     _instant("expires_at"),
     _instant("last_used_at", null=True),
+    _text("created_with", null=True),
     UniqueConstraint("sha256"),
 )
 

@@ -194,4 +194,4 @@ def full_step(job: Job) -> JobStep:
 
 def ordered(job: Job) -> Job:
     """The job after its user asked for its end."""
-    return replace(job, desired=Desired.CANCEL, grace_s=12.5, forced=True)
+    return replace(job, desired=Desired.CANCEL, grace_s=12.5, forced=True, suspended_by="olga")
