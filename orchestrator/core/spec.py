@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, SecretStr, StringConstraints, ValidationInfo, field_validator, model_validator
 
+from keepstep.accelerators.confinement import confinement_caveat
 from keepstep.client.exposed_secrets import exposed
 from keepstep.frameworks.registry import BASES, FRAMEWORKS, one_of, sharing_caveat, strategy_of
 from keepstep.launcher.translation import BadCommand, parse_launch
@@ -304,7 +305,8 @@ class JobSpec(Section):
     def caveat(self) -> str:
         """A limit of the strategy or the resources that the submitter should know; empty if there is none."""
         sharing = sharing_caveat(self.framework, self.resources.processes_per_node, self.resources.gpus_per_node)
-        return strategy_of(self.framework, self.strategy).caveat or sharing or self._idle_caveat
+        of_ranks = strategy_of(self.framework, self.strategy).caveat or sharing or self._idle_caveat
+        return ". ".join(filter(None, (of_ranks, confinement_caveat(self.env, self.resources.gpus_per_node))))
 
     @property
     def has_gpus_without_rank(self) -> bool:

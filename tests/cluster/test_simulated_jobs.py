@@ -1,7 +1,7 @@
 """Whole jobs on the simulated device. Despite kills, each ends with the weights of an undisturbed run, bit for bit.
 
-The shared cluster offers no GPUs, because every test that restarts a node would then wait for its check. So these jobs name their
-devices in ``env``. The demo's test covers GPUs that the server assigns.
+The shared cluster offers no GPUs, because every test that restarts a node would then wait for its check. So these jobs get their
+devices from SIMULATED_DEVICES. The demo's test covers GPUs that the server assigns.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.accelerators.devices import FOUR_GPUS, SIMULATED, skip_without_compiler
+from tests.accelerators.devices import SIMULATED, skip_without_compiler
 from tests.cluster import held_jobs
 from tests.cluster.conftest import Server, kill
 from tests.cluster.held_jobs import RANK_DIES_AT
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
-DEVICES = SIMULATED | FOUR_GPUS | {"ACCELERATE_USE_CPU": "false"}
+DEVICES = SIMULATED | {"SIMULATED_DEVICES": "0,1,2,3", "ACCELERATE_USE_CPU": "false"}
 
 
 @pytest.mark.exhaustive

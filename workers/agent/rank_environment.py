@@ -6,8 +6,9 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
+from keepstep.accelerators.confinement import assigned_gpus, confine_variables
 from keepstep.accelerators.presence import given_variable
-from keepstep.accelerators.vendors import NO_GPUS, NUMBERING
+from keepstep.accelerators.vendors import NUMBERING
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.protocol.rank_config import RankConfig, RestoreFrom
 from keepstep.protocol.report import Source
@@ -66,18 +67,13 @@ def launcher_environment(
         env.setdefault("GLOO_SOCKET_IFNAME", interface)
     if interface is not None and not nccl_file:
         env.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")  # "=": this interface only, not all with that prefix
-    env.update(_visible_gpus(env) if spec.resources.gpus_per_node else NO_GPUS)  # Ray hides no GPU from an actor that has none
+    env.update(assigned_gpus(spec.resources.gpus_per_node, base))
     env.update(given_variable(spec.resources.gpus_per_node, env))
-    env.update(spec.env)
+    env.update(confine_variables(spec.env, spec.resources.gpus_per_node, base))
     env[MARK] = mark
     env["KEEPSTEP_JOB_ID"] = spec.job_id
     env["KEEPSTEP_ATTEMPT"] = str(spec.attempt)
     return env
-
-
-def _visible_gpus(env: Mapping[str, str]) -> dict[str, str]:
-    """Sort the GPUs that Ray has assigned. Its order is random, so a local rank would get another GPU in each attempt."""
-    return {name: ",".join(sorted(env[name].split(","), key=lambda gpu: (len(gpu), gpu))) for name in NO_GPUS if name in env}
 
 
 def _with_folder(path: str, folder: str) -> str:

@@ -18,6 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from keepstep.accelerators.confinement import confine_variables
 from keepstep.frameworks.registry import FRAMEWORKS, base_of, strategy_of
 from keepstep.launcher.process_tree import adopt_orphans
 from keepstep.rank.strangers import report_strangers_at
@@ -106,6 +107,7 @@ class Supervisor:
         end_group(f"{spec.key}.{index}")  # remains of an earlier agent
         clear_staged(self.shm)
         self.keeper = StateKeeper(self.shm, isolation.key)
+        secrets = Secrets(confine_variables(secrets.values, spec.resources.gpus_per_node, os.environ))
         self.ranks = Ranks(
             spec,
             self.mark,

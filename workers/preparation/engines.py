@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePath
 
-from keepstep.accelerators.vendors import NO_GPUS
+from keepstep.accelerators.confinement import GPU_VARIABLES
 
 PODMAN, DOCKER, APPTAINER = ENGINES = ("podman", "docker", "apptainer")
 ENGINE, OPTIONS = "KEEPSTEP_CONTAINER_ENGINE", "KEEPSTEP_CONTAINER_OPTIONS"  # variables of the node
@@ -67,7 +67,7 @@ def hidden_variables(
         unseen = value.startswith("/") and not any(PurePath(value).is_relative_to(mount) for mount in mounts)
         return name in of_image or name in _SEARCH_PATHS or unseen
 
-    return {name: value for name, value in node.items() if name not in (*of_job, *NO_GPUS, "TMPDIR") and is_hidden(name, value)}
+    return {name: value for name, value in node.items() if name not in (*of_job, *GPU_VARIABLES, "TMPDIR") and is_hidden(name, value)}
 
 
 def with_registry(name: str) -> str:

@@ -21,9 +21,14 @@ def test_gpus_and_the_operators_options_come_before_the_image(engine: str, devic
 
 
 def test_the_node_hides_no_variable_of_the_image_but_chooses_the_gpus() -> None:
-    passed = {"NCCL_DEBUG": "WARN", "CUDA_VISIBLE_DEVICES": "2", "HF_HOME": "/cache/hf", "DATA": "/data"}
+    passed = {"NCCL_DEBUG": "WARN", "CUDA_VISIBLE_DEVICES": "2", "ROCR_VISIBLE_DEVICES": "1", "HF_HOME": "/cache/hf", "DATA": "/data"}
     hidden = {"LANG": "C", "LD_LIBRARY_PATH": ":/lib", "CUDA_HOME": "/cache-of-cuda"}
-    assert hidden_variables(passed | hidden, of_image=["LANG", "CUDA_VISIBLE_DEVICES"], of_job=["DATA"], mounts=["/cache"]) == hidden
+    assert (
+        hidden_variables(
+            passed | hidden, of_image=["LANG", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"], of_job=["DATA"], mounts=["/cache"]
+        )
+        == hidden
+    )
 
 
 @pytest.mark.parametrize(
