@@ -119,6 +119,7 @@ class EventReason(StrEnum):
     STAGE_STARTED = "StageStarted"  # the script begins another training
     COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one, or must import a library itself
     VARIABLE_IGNORED = "VariableIgnored"  # KeepStep preloaded a library before the script set a variable for it. Set that in `env`
+    SECRET_NOT_MASKED = "SecretNotMasked"  # a secret is too short to be masked in logs and messages
     SCRIPT_NOT_FOUND = "ScriptNotFound"  # the job was accepted, but the script of its command is not in its code
     UNTESTED_VERSION = "UntestedVersion"  # KeepStep is not tested with this version of the framework, so the effect is unknown
     FP32_NOT_FORCED = "Fp32NotForced"  # `keepstep study precision` could not switch the script to fp32
@@ -164,6 +165,7 @@ WARNINGS: dict[str, Affects] = {
     EventReason.STRANGER_CONNECTED: Affects.NO_RESUME,
     EventReason.VARIABLE_IGNORED: Affects.NO_RESUME,
     EventReason.GPU_IDLE: Affects.NO_RESUME,
+    EventReason.SECRET_NOT_MASKED: Affects.NO_RESUME,
     EventReason.SCRIPT_NOT_FOUND: Affects.NO_RESUME,
     EventReason.UNTESTED_VERSION: Affects.NO_RESUME,
     EventReason.COST_UNKNOWN: Affects.NO_RESUME,

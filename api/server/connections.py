@@ -8,6 +8,7 @@ with it; file descriptors always remain for the server's own work.
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import resource
 import socket
@@ -40,9 +41,10 @@ def config(app: ASGIApp, **options: Any) -> uvicorn.Config:
 
     WebSockets are off, because they would escape the limits of ``Connection``."""
     options.setdefault("http", Connection)
+    has_proxy = bool(os.environ.get("FORWARDED_ALLOW_IPS"))  # by default, uvicorn believes every local client, also a job
     return uvicorn.Config(
         app, ws="none", h11_max_incomplete_event_size=HEAD_BYTES, log_config=None, log_level="error", access_log=False,
-        server_header=False, backlog=AT_ONCE, **options,
+        server_header=False, backlog=AT_ONCE, proxy_headers=has_proxy, **options,
     )  # fmt: skip
 
 

@@ -55,7 +55,10 @@ class Provider:
 
     async def begin(self, request: Request) -> Response:
         """Send the browser to the provider. Raises Unavailable."""
-        callback = f"{(self._public_url or str(request.base_url)).rstrip('/')}{SINGLE_SIGN_ON}/callback"
+        base_url = request.base_url
+        if request.headers.get("x-forwarded-proto") == "https":  # a client that fakes this only breaks its own login
+            base_url = base_url.replace(scheme="https")
+        callback = f"{(self._public_url or str(base_url)).rstrip('/')}{SINGLE_SIGN_ON}/callback"
         try:
             response: Response = await self._client.authorize_redirect(request, callback)
         except Exception as error:  # of the network, or of an answer that is not a provider's

@@ -1,13 +1,14 @@
 """What of a working directory is uploaded, and what is left out by which rule.
 
 Left out are ``.git`` and whatever ``.keepstepignore`` or ``.gitignore`` name (same syntax; the first that exists in a folder counts for
-that folder). Symbolic links to files and folders are followed. A folder of which nothing is uploaded still exists on the nodes, so that
-scripts can write into it.
+that folder). Symbolic links are followed within the directory, and to the places in LINK_TARGETS. A folder of which nothing is uploaded
+still exists on the nodes, so that scripts can write into it.
 """
 
 from __future__ import annotations
 
 import os
+import shlex
 import stat
 import time
 from collections.abc import Iterator
@@ -21,6 +22,7 @@ from keepstep.client.errors import BadInput
 from keepstep.client.limits import MAX_NAME
 
 IGNORE_FILES = (".keepstepignore", ".gitignore")
+LINK_TARGETS = "KEEPSTEP_LINK_TARGETS"  # a variable, because whoever made the link can also edit the files beside it
 ALWAYS_LEFT_OUT = ".git"
 NOT_MADE = (ALWAYS_LEFT_OUT, "__pycache__")  # of folders that would be empty; Python makes the second by itself
 OURS = "keepstep/"  # an empty folder of that name would hide KeepStep's own package
@@ -180,6 +182,8 @@ def _walk(root: Path) -> Iterator[tuple[str, os.DirEntry[str], str | None]]:
             is_folder = _is_folder(entry)
             name = f"{folder.prefix}{entry.name}{'/' if is_folder else ''}"
             rule = _rule(rules, name, entry.name)
+            if rule is None and entry.is_symlink():
+                _check_link(root, entry.path, name)
             yield name, entry, rule
             if is_folder and rule is None:
                 target = Path(entry.path).resolve()
@@ -187,6 +191,15 @@ def _walk(root: Path) -> Iterator[tuple[str, os.DirEntry[str], str | None]]:
                     text = f"working_dir: {name.rstrip('/')} is a link to a folder above it; remove it or list it in .keepstepignore"
                     raise BadInput(text)
                 pending.append(_Folder(Path(entry.path), name, (*folder.above, target), rules))
+
+
+def _check_link(root: Path, link: str, name: str) -> None:
+    """Raise BadInput if a link would upload something from outside, such as a private key."""
+    target = Path(os.path.realpath(link))
+    allowed = [str(root), *filter(None, os.environ.get(LINK_TARGETS, "").split(os.pathsep))]
+    if os.path.exists(link) and not any(target.is_relative_to(os.path.realpath(place)) for place in allowed):
+        remedy = f"List it in .keepstepignore, or set {LINK_TARGETS}={shlex.quote(str(target))} to upload it"
+        raise BadInput(f"working_dir: {name.rstrip('/')} is a link to {target}, which is outside the folder. {remedy}")
 
 
 def _rule(rules: tuple[_IgnoreFile, ...], name: str, last: str) -> str | None:

@@ -90,7 +90,9 @@ def _apprise(url: str) -> Any:
     except ImportError:
         raise NotSent(NO_APPRISE) from None
     _keep_urls_out_of_logs()
-    asset = apprise.AppriseAsset(app_id="KeepStep", app_desc="KeepStep", async_mode=False, image_url_mask="", image_url_logo="")
+    asset = apprise.AppriseAsset(
+        app_id="KeepStep", app_desc="KeepStep", async_mode=False, image_url_mask="", image_url_logo="", http_redirects=False
+    )
     try:
         service = apprise.Apprise.instantiate(url, asset=asset)  # `add` would split the text into several URLs, which we have not checked
     except Exception:
@@ -100,6 +102,7 @@ def _apprise(url: str) -> Any:
     if len(service) > 1:  # if one of them failed, each retry would reach the others again
         raise NotSent(f"names {len(service)} recipients or channels, but a target has one; add a target for each, or use cc for mail")
     service.socket_connect_timeout = service.socket_read_timeout = TIMEOUT_S
+    service.discovery = False  # with it, a Matrix server could name any other address
     return apprise.Apprise(service, asset=asset)
 
 

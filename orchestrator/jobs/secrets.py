@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from keepstep.rank.mask import MIN_BYTES
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.model import Job
 from orchestrator.errors import Locked, Unavailable
@@ -11,6 +12,12 @@ from orchestrator.ports import Store
 from workers.contract.secrets import Secrets
 
 REMEDY = "restart the server with its original key (KEEPSTEP_SECRETS_KEY or secrets.key), or cancel the job and submit it again"
+
+
+def masking_warnings(values: Mapping[str, str]) -> list[str]:
+    """Return a warning if some of these secrets are too short to be masked."""
+    short = ", ".join(sorted(name for name, value in values.items() if len(value.encode()) < MIN_BYTES))
+    return [f"secrets: logs and messages can show {short}, because masking needs {MIN_BYTES} bytes; use longer values"] if short else []
 
 
 class JobSecrets:

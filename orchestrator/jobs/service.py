@@ -50,7 +50,7 @@ from orchestrator.jobs.costs import Costs
 from orchestrator.jobs.event_log import log_events
 from orchestrator.jobs.inputs import InputChecks
 from orchestrator.jobs.known_nodes import KnownNodes
-from orchestrator.jobs.secrets import JobSecrets
+from orchestrator.jobs.secrets import JobSecrets, masking_warnings
 from orchestrator.jobs.set_admission import equipped, with_members_checked, with_parents
 from orchestrator.jobs.sets import most_cost
 from orchestrator.jobs.start_from import NEWEST, Origins, at_path, newest_sound, no_checkpoint
@@ -178,7 +178,7 @@ class Service(OnBehalf):
         where = "" if origin is None else f"; starts {_from(origin)}"
         caveat = self.caveat(spec)
         event = Event(job.id, now, str(Reason.SUBMITTED), f"submitted as {job.name!r}{where}" + (f". {caveat}" if caveat else ""))
-        return self._add(equipped(job, None), event, idempotency_key, body_hash, self._secrets.seal(values))
+        return self._add(equipped(job, None), event, idempotency_key, body_hash, self._secrets.seal(values), values)
 
     def starts_from(self, spec: JobSpec, planning: bool = True) -> Origin | None:
         """Return the checkpoint that ``start_from`` refers to; None if the job starts from zero, or if we are ``planning`` and it is in
@@ -194,8 +194,8 @@ class Service(OnBehalf):
             self._check_bundle(spec)
         return at_path(spec, project, spec.bundle and self._bundle_url(spec.bundle), self._stored)
 
-    def _add(self, job: Job, event: Event, key: str | None, asked: str, sealed: str | None) -> tuple[Job, bool]:
-        """Save a new job. ``asked``: hash of the request, without the values of secrets."""
+    def _add(self, job: Job, event: Event, key: str | None, asked: str, sealed: str | None, values: Mapping[str, str]) -> tuple[Job, bool]:
+        """Save a new job. ``asked``: hash of the request, without the ``values`` of its secrets."""
         warnings = self.check_script(job.spec)
         job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
         key = key and (key if self.principal.token is None else f"{self.principal.user} {key}")  # keys have no spaces
@@ -221,6 +221,9 @@ class Service(OnBehalf):
             )
         for warning in warnings if created else ():
             self.note(saved, Event(saved.id, event.at, str(EventReason.SCRIPT_NOT_FOUND), warning))
+        for warning in masking_warnings(values) if created else ():
+            self.note(saved, Event(saved.id, event.at, str(EventReason.SECRET_NOT_MASKED), warning))
+            saved = self.job(saved.id)
         self.principal.audit(target=saved.id, project=saved.project, detail=event.message if created else "it exists already")
         if created:
             log_events(event)
@@ -389,7 +392,7 @@ class Service(OnBehalf):
             sealed = self._secrets.of_retry(parent, spec.secrets, new)
         except Locked as error:
             raise Refused("secrets_locked", f"the secrets of job {parent.id} cannot be decrypted: {error}; submit a new job") from error
-        return self._add(job, event, idempotency_key, asked, sealed)
+        return self._add(job, event, idempotency_key, asked, sealed, new)
 
     def retry_starts_from(self, parent: Job, step: int | None) -> Origin | None:
         """Return the checkpoint from which ``retry`` would start; None: from zero. Raises like ``retry``."""

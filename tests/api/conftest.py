@@ -203,3 +203,9 @@ def server(tmp_path: Path, upgraded: Path, monkeypatch: pytest.MonkeyPatch, clus
         monkeypatch.setenv("KEEPSTEP_TOKEN", TOKEN)
         monkeypatch.setenv("KEEPSTEP_STATE_DIR", str(tmp_path))
         yield running
+
+
+@pytest.fixture
+def trusted_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the server believe X-Forwarded-For. Name this fixture before ``server``."""
+    monkeypatch.setenv("FORWARDED_ALLOW_IPS", "127.0.0.1")

@@ -38,6 +38,7 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         self.server.requests.append((self.rfile.read(int(self.headers["Content-Length"])), dict(self.headers)))
         self.send_response_only(self.server.status)
+        self.send_header("Location", "/elsewhere")  # for a status that redirects
         self.end_headers()
 
 

@@ -25,6 +25,7 @@ from orchestrator.core.spec_defaults import chosen_values, open_fields
 from orchestrator.core.spec_sections import FOLLOW_GPUS, MAX_WORLD_SIZE
 from orchestrator.core.spec_values import LabelName, LabelValue, OrLatest, refuse
 from orchestrator.core.states import JobState
+from orchestrator.jobs.secrets import masking_warnings
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/jobs", tags=["jobs"], route_class=threads.Route)
@@ -189,6 +190,7 @@ def plan(here: ServerContext, submitted: Submitted) -> answers.Plan:
     spec = here.service.with_defaults(submitted.spec)
     chosen = chosen_values(spec, open_fields(submitted.spec))
     warnings = here.service.check_script(spec, submitted.code.files if submitted.code else None)
+    warnings += masking_warnings(without_values(spec)[1])
     return plan_answer(here.service.plan(spec), here.service.starts_from(spec), here.service.caveat(spec), chosen, warnings)
 
 

@@ -117,6 +117,16 @@ def test_the_saved_list_of_exclusions_is_bounded(tmp_path: Path, monkeypatch: py
     assert next(item for item in found.left_out if item.name == "big/").at_least
 
 
+@pytest.mark.parametrize(("target", "packed"), [("../private", "link/key"), ("../private/key", "link")])
+def test_a_link_that_leaves_the_folder_needs_consent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, target: str, packed: str) -> None:
+    fill(tmp_path, code__train="1", private__key="2")
+    (tmp_path / "code/link").symlink_to(target)
+    with pytest.raises(BadInput, match=r"working_dir: link is a link to .*private.* KEEPSTEP_LINK_TARGETS="):
+        pack(tmp_path / "code")
+    monkeypatch.setenv("KEEPSTEP_LINK_TARGETS", f"/nowhere:{tmp_path / 'private'}")
+    assert names(tmp_path / "code") == [packed, "train"]
+
+
 def test_links_inside_are_followed_and_loops_are_refused(tmp_path: Path) -> None:
     fill(tmp_path, real__a="1")
     (tmp_path / "alias").symlink_to("real")

@@ -71,7 +71,7 @@ def test_token_in_the_address_does_not_count(server: Running) -> None:
 
 @pytest.mark.slow
 def test_a_flood_of_wrong_tokens_delays_only_its_senders_and_fills_no_log(
-    server: Running, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    trusted_proxy: None, server: Running, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(credentials, "REFUSE_S", 5.0)
     monkeypatch.setattr(flood_log, "MINUTE_S", 5.0)

@@ -51,7 +51,7 @@ def proxy(server: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
 
 
 @pytest.mark.skipif(NGINX is None, reason="nginx is not installed")
-def test_the_guide_s_proxy(server: Running, proxy: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_guide_s_proxy(trusted_proxy: None, server: Running, proxy: str, caplog: pytest.LogCaptureFixture) -> None:
     context = ssl.create_default_context()
     client = Client(proxy, TOKEN)
     job = client.submit(server.spec(command=["true", "x" * 100_000]))["id"]
