@@ -46,11 +46,12 @@ class PartOut(BaseModel):
     "/{upload_id}", summary="Begin, continue or finish an upload", responses=documented(409, 413, 422), openapi_extra=BYTES,
     description=f'The body is the manifest, JSON of at most {MAX_MANIFEST >> 20} MiB: `{{"files": {{PATH: BYTES}}, "part_bytes": N, '
     f'"parts": [CHECKSUM]}}`. The parts are all files end to end, cut every N bytes; N is at most {PART_BYTES}. Send the `missing` parts, '
-    "then repeat this request. The upload is complete when none is missing.",
+    "then repeat this request. The upload is complete when none is missing. Parts that only other users have sent count as missing.",
 )  # fmt: skip
 async def announce_upload(here: ServerContext, request: Request, upload_id: UploadId) -> answers.UploadProgress:
-    upload, missing = await _STORAGE.within(STORE_S, partial(here.uploads.announce, upload_id, await _body(request, MAX_MANIFEST)))
-    await _STORAGE.ask(here.ownership.sent, upload_id)
+    sender = await _STORAGE.ask(here.ownership.unproven_sender, upload_id)
+    upload, missing = await _STORAGE.within(STORE_S, partial(here.uploads.announce, upload_id, await _body(request, MAX_MANIFEST), sender))
+    await _STORAGE.ask(here.ownership.began if missing else here.ownership.sent, upload_id)
     return {"upload": _answer(upload), "missing": missing}
 
 
@@ -60,7 +61,8 @@ async def announce_upload(here: ServerContext, request: Request, upload_id: Uplo
 async def put_part(here: ServerContext, request: Request, upload_id: UploadId, checksum: Checksum) -> PartOut:
     """Stores the body if it has this checksum. Idempotent."""
     await _PARTS.ask(_require_own, here, upload_id)
-    await _PARTS.within(STORE_S, partial(here.uploads.put_part, upload_id, checksum, await _body(request, PART_BYTES)))
+    sender = await _PARTS.ask(here.ownership.unproven_sender, upload_id)
+    await _PARTS.within(STORE_S, partial(here.uploads.put_part, upload_id, checksum, await _body(request, PART_BYTES), sender))
     return PartOut(checksum=checksum)
 
 
@@ -76,8 +78,8 @@ async def uploads(here: ServerContext, limit: Limit = 50, cursor: Cursor = None)
 async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
     """Returns 409 while an active job has it as an input."""
     await _STORAGE.ask(_require_own, here, upload_id)
-    await _STORAGE.ask(here.uploads.get, upload_id)
-    await _STORAGE.ask(here.ownership.require_sole, upload_id)
+    upload = await _STORAGE.ask(here.uploads.get, upload_id)
+    await _STORAGE.ask(here.ownership.require_sole, upload_id, upload.complete)
     if users := await _STORAGE.run(here.queries.reading_upload, upload_id):
         raise Refused("input_in_use", f"upload {upload_id} is an input of {', '.join(users)}; try again when {users[0]} has ended")
     await _STORAGE.within(STORE_S, partial(here.uploads.remove, upload_id))
@@ -85,7 +87,7 @@ async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
 
 
 def _require_own(here: UseCases, upload_id: str) -> None:
-    if not here.ownership.may_use(upload_id):
+    if not here.ownership.may_send(upload_id):
         raise NotFound("upload_not_found", f"upload {upload_id} does not exist; `keepstep upload --list` shows yours")
 
 

@@ -56,7 +56,7 @@ class SqlPeople:
     def remove_user(self, name: str) -> list[str]:
         """Remove a user with all tokens. A later user of that name does not inherit their uploads."""
         with writing(self._engine) as connection:
-            connection.execute(delete(OWNERS).where(OWNERS.c.owner == f"user:{name}"))
+            connection.execute(delete(OWNERS).where(OWNERS.c.owner.in_([f"user:{name}", f"sender:{name}"])))
             ended = revoke_tokens(connection, TOKENS.c.user == name)
             connection.execute(delete(USERS).where(USERS.c.name == name))
         return ended

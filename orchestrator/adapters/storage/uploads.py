@@ -1,6 +1,7 @@
 """Uploads in storage: ``<root>/<id>/`` has the manifest, the parts, and a summary that says whether all parts are there.
 
 A part under its final name is whole and verified. All state is in storage, so any server can continue any upload.
+An empty file in ``senders/`` notes that a user has sent a part, because knowing a manifest does not prove having the data.
 """
 
 from __future__ import annotations
@@ -8,13 +9,14 @@ from __future__ import annotations
 import json
 import re
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 
 from keepstep.client.upload_manifest import MANIFEST, PARTS, UPLOAD_ID, Manifest, belongs_to, checksum
 from orchestrator.errors import NotFound, Refused
 from workers.checkpoint.storage import LocalFolder, RemoteFolder, StorageFull, open_folder, read_small
 
 SUMMARY = "summary.json"
+SENDERS = "senders"
 
 
 @dataclass(frozen=True)
@@ -37,8 +39,13 @@ class Uploads:
     def _folder(self, upload_id: str) -> LocalFolder | RemoteFolder:
         return open_folder(self._root).child(upload_id)
 
-    def announce(self, upload_id: str, data: bytes) -> tuple[Upload, list[str]]:
-        """Begin, continue or finish the upload with this manifest. Return it and the parts that it lacks. Raises Refused."""
+    def _receipts(self, upload_id: str, sender: str) -> LocalFolder | RemoteFolder:
+        return self._folder(upload_id).child(SENDERS).child(checksum(sender.encode()))
+
+    def announce(self, upload_id: str, data: bytes, sender: str | None = None) -> tuple[Upload, list[str]]:
+        """Begin, continue or finish the upload with this manifest. Return it and the parts that it lacks. Raises Refused.
+
+        ``sender``: a user who must also send the parts that others have stored."""
         try:
             manifest = Manifest.parse(data)
             if not belongs_to(upload_id, data):
@@ -54,14 +61,19 @@ class Uploads:
                 folder.child(PARTS).remove(leftover)
         upload = Upload(upload_id, not missing, len(manifest.files), manifest.size, time.time())
         _write(folder, SUMMARY, json.dumps(asdict(upload)).encode())
-        return upload, missing
+        if sender is not None:
+            sent = stored & {file.name for file in self._receipts(upload_id, sender).files()}
+            missing = [part for part in dict.fromkeys(manifest.parts) if part not in sent]
+        return replace(upload, complete=not missing), missing
 
-    def put_part(self, upload_id: str, name: str, data: bytes) -> None:
+    def put_part(self, upload_id: str, name: str, data: bytes, sender: str | None = None) -> None:
         """Verify and store a part. Raises NotFound, Refused."""
         if (found := checksum(data)) != name:
             raise Refused("bad_upload", f"the data that arrived has the checksum {found}; send it again", "checksum")
         if not self.get(upload_id).complete:
             _write(self._folder(upload_id).child(PARTS), name, data)
+        if sender is not None and self._folder(upload_id).child(PARTS).size(name) is not None:
+            _write(self._receipts(upload_id, sender), name, b"")
 
     def get(self, upload_id: str) -> Upload:
         """Raises NotFound ``upload_not_found``."""

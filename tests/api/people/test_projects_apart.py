@@ -12,8 +12,10 @@ import pytest
 
 from api.server import auth
 from keepstep.client import Client
+from keepstep.client.upload_manifest import PART_BYTES, Manifest, checksum, upload_id
 from orchestrator.core.states import JobState
 from tests.api.archives import zipped
+from tests.api.conftest import TOKEN
 from tests.api.pages.histories import trained
 from tests.api.people.conftest import Team
 from tests.api.server_state import change_job, store_checkpoints
@@ -112,6 +114,22 @@ def test_nor_the_id_of_an_upload(team: Team, ann: httpx.Client, eve: httpx.Clien
     assert [len(client.get("/uploads").json()["items"]) for client in (ann, eve)] == [1, 0]
     assert refused(submit(team, eve, inputs={"x": upload["input"]})) == ["inputs.x"]
     assert [client.delete(f"/uploads/{upload['id']}").status_code for client in (eve, ann)] == [404, 204]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("eve_is_first", [False, True])
+def test_nor_its_manifest(team: Team, eve: httpx.Client, tmp_path: Path, eve_is_first: bool) -> None:
+    (file := tmp_path / "data").write_bytes(b"secret")
+    manifest = Manifest({"data": 6}, PART_BYTES, [checksum(b"secret")]).encode()
+    route = f"/uploads/{upload_id('data', manifest)}"
+    if eve_is_first:
+        eve.put(route, content=manifest).raise_for_status()
+    upload = Client(team.server.address, TOKEN).upload(file)
+    assert eve.put(route, content=manifest).json()["upload"]["id"] == upload["id"]
+    assert refused(submit(team, eve, inputs={"x": upload["input"]})) == ["inputs.x"]
+    assert eve.delete(route).status_code == 403
+    Client(team.server.address, team.tokens["eve"]).upload(file)
+    assert submit(team, eve, inputs={"x": upload["input"]}).status_code == 201
 
 
 @pytest.mark.slow
