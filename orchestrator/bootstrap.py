@@ -36,6 +36,7 @@ from orchestrator.jobs.inputs import InputChecks
 from orchestrator.jobs.live import Live
 from orchestrator.jobs.measurements import Measurements
 from orchestrator.jobs.profiles import Profiles
+from orchestrator.jobs.references import DataReferences
 from orchestrator.jobs.retention import Retention
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
@@ -159,6 +160,7 @@ def assemble(
         bundle_url=lambda sha256: bundle_url(sha256, places),
         bundle_files=bundles.list_files,
         choose_user=unix_users.choose_user,
+        references=DataReferences(store, places),
         inputs=InputChecks(places, one_machine=not ranks_may_outlive_ray), rules=rules, closed=(storage, *closed), costs=costs,
     )  # fmt: skip
     leadership = Leadership(leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole)

@@ -27,7 +27,11 @@ ServerContext = Annotated[UseCases, Depends(_use_cases)]
 ServerStatus = Annotated[Status, Depends(_status)]
 Ref = Annotated[
     str,
-    Path(min_length=1, max_length=200, description="Job id or name, 1 to 200 characters. If shared: the newest job, active first."),
+    Path(
+        min_length=1,
+        max_length=200,
+        description="Job id or name, 1 to 200 characters. If shared: the newest job, active first; 409 if projects share it.",
+    ),
 ]
 Number = Annotated[int, Path(ge=0, le=10**9, description="As in the list of incidents, 0 to 1000000000.")]
 Limit = Annotated[int, Query(ge=1, le=200, description="Maximum number of items per page, 1 to 200.")]

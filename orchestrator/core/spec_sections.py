@@ -287,7 +287,8 @@ class StartFrom(Section):
     )  # fmt: skip
     job: str | None = Field(
         default=None, min_length=1, max_length=200, validate_default=True,
-        description="Id of the job, or its name, 1 to 200 characters; a name means the newest job of that name. Required without `path`.",
+        description="Id of the job, or its name, 1 to 200 characters; a name means the newest job of that name in this project."
+        " Required without `path`.",
     )  # fmt: skip
     step: Annotated[int | None, Field(ge=1, lt=2**53), OrLatest] = Field(
         default=None, description="Step of the checkpoint of `job`, from 1 on; `latest` or null: the newest one that is not damaged."

@@ -110,6 +110,10 @@ def _canonical(url: str) -> str:
     """Return one spelling for each place, with symbolic links resolved."""
     if (path := local_path(url)) is not None:
         return os.path.realpath(path)
+    return normalize_bucket_url(url)
+
+
+def normalize_bucket_url(url: str) -> str:
     scheme, _, rest = url.partition("://")
     return f"{ {'s3a': 's3', 'gcs': 'gs', 'az': 'abfs', 'abfss': 'abfs'}.get(scheme, scheme) }://{posixpath.normpath(rest.lstrip('/'))}"
 

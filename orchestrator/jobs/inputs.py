@@ -10,6 +10,7 @@ from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.core.group_spec import Roots, storage_url
 from orchestrator.core.model import Job
+from orchestrator.core.references import explain_unknown_job
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.spec_inputs import JobOutput
@@ -51,8 +52,8 @@ class InputChecks:
         return spec.model_copy(update={"inputs": inputs})
 
     def _output(self, wanted: JobOutput, spec: JobSpec, queries: JobQueries) -> JobOutput:
-        if (job := queries.job(wanted.job)) is None:
-            raise _Unusable(f"no job has the id or name {wanted.job!r}; `keepstep ls` lists them")
+        if (job := queries.job(wanted.job, spec.project)) is None:
+            raise _Unusable(explain_unknown_job(wanted.job, spec.project))
         if job.set_state is not None and not (job.spec.sweep and job.spec.sweep.metric):
             raise _Unusable(f"{job.kind} {job.id} has no best member, because it has no sweep.metric; name one of its members")
         if not job.state.final:  # another attempt could store its outputs again

@@ -1,7 +1,7 @@
 """Deletes ended jobs after ``keep_days``, code bundles that no job uses, and abandoned uploads. Also finishes interrupted deletions.
 
 - Only the leading server deletes. Whatever fails is tried again every ``INTERVAL_S``.
-- Jobs are deleted like with ``keepstep delete``, so a pinned checkpoint keeps its job.
+- Jobs are deleted like with ``keepstep delete``, so a pinned checkpoint or a reference keeps a job.
 - A bundle stays for ``UNUSED_S`` after its last upload or check, because its job may not be submitted yet.
 """
 
@@ -56,13 +56,14 @@ class Retention:
             old = self._store.ended_before(now - self._keep_days * DAY, BATCH)
             self._delete_jobs(old, f"it ended more than {self._keep_days:g} days ago")
         self._bundles.remove_parts(now - UNUSED_S)
+        list_needed = self._service.references.list_needed_sources
         stored = self._bundles.older_than(now - UNUSED_S)  # before reading the jobs, because a submit renews its bundle
-        for sha in sorted(stored - self._store.bundles_in_use()) if stored else ():
+        for sha in sorted(stored - list_needed()) if stored else ():
             # Check again: a new job may use a bundle that could not be renewed.
-            if sha not in self._store.bundles_in_use() and self._bundles.remove_older(sha, now - UNUSED_S):
+            if sha not in list_needed() and self._bundles.remove_older(sha, now - UNUSED_S):
                 self._store.projects.forget([sha])
                 _log.info("removed bundle %s, which no job uses", sha)
-        self._store.projects.forget(self._uploads.remove_incomplete(now - ABANDONED_S))
+        self._store.projects.forget(self._uploads.remove_incomplete(now - ABANDONED_S, list_needed()))
 
     def _delete_jobs(self, ids: list[str], why: str) -> None:
         for job_id in ids:

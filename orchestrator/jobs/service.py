@@ -9,7 +9,7 @@ import hashlib
 import json
 import threading
 from base64 import b32encode
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -31,6 +31,7 @@ from orchestrator.core.model import Checkpoint, Event, Job
 from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.plan import waits
 from orchestrator.core.projects import DEFAULT_PROJECT
+from orchestrator.core.references import DataReference, list_paths, with_rivals
 from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.scheduling.explanations import PLANNED_JOB_ID
@@ -40,7 +41,6 @@ from orchestrator.core.spec_changes import with_changes
 from orchestrator.core.spec_defaults import apply_defaults, open_fields, reopen_resources
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
-from orchestrator.core.studies.compare import rivals
 from orchestrator.core.studies.trials import study_name
 from orchestrator.core.verbs import REFUSALS, Effect, Verb, effect
 from orchestrator.errors import Conflict, Forbidden, Gone, KeyReused, Locked, NotFound, Refused, Unavailable
@@ -50,6 +50,7 @@ from orchestrator.jobs.costs import Costs
 from orchestrator.jobs.event_log import log_events
 from orchestrator.jobs.inputs import InputChecks
 from orchestrator.jobs.known_nodes import KnownNodes
+from orchestrator.jobs.references import DataReferences
 from orchestrator.jobs.secrets import JobSecrets, masking_warnings
 from orchestrator.jobs.set_admission import equipped, with_members_checked, with_parents
 from orchestrator.jobs.sets import most_cost
@@ -58,6 +59,7 @@ from orchestrator.loop.observer import Observer
 from orchestrator.people.ownership import Ownership
 from orchestrator.ports import Archive, Clock, Groups, Nodes
 from orchestrator.principal import SERVER, OnBehalf
+from workers.checkpoint.damage import NEWEST_IS_PINNED
 from workers.contract.messages import CheckpointCheck, Incident, Origin
 
 T = TypeVar("T")
@@ -83,6 +85,7 @@ class Service(OnBehalf):
         inventory: Inventory,
         folder_of: Callable[[Job], str],
         inputs: InputChecks,
+        references: DataReferences,
         bundle_files: Callable[[str], list[str] | None] = lambda sha256: None,
         costs: Costs | None = None,
         rules: Rules | None = None,
@@ -97,6 +100,7 @@ class Service(OnBehalf):
         self._bundle_files = bundle_files
         self._stored, self._inventory = stored, inventory
         self._folder_of, self._inputs = folder_of, inputs
+        self._references = references
         self._new_id = new_id or new_job_id
         self._choose_user = choose_user
         self._planning = threading.Lock()
@@ -114,6 +118,10 @@ class Service(OnBehalf):
     def _ownership(self) -> Ownership:
         return Ownership(self._store.projects).acting_for(self.principal)
 
+    @property
+    def references(self) -> DataReferences:
+        return self._references.acting_for(self.principal)
+
     def with_defaults(self, spec: JobSpec) -> JobSpec:
         """Return the spec with the values that the server chooses for today's nodes. Raises InvalidSpec."""
         return apply_defaults(spec, self._known_nodes.all() if spec.resources.gpus_per_node else ())
@@ -126,7 +134,10 @@ class Service(OnBehalf):
         if new_storage and spec.checkpoint.storage is not None and (problem := self._stored.unusable(spec.checkpoint.storage)):
             raise Refused("storage_unusable", problem, "checkpoint.storage")
         spec = self._inputs.resolved(with_parents(spec, self._queries), self._queries, self._ownership)
-        return with_members_checked(spec, partial(self._admitted, new_storage=False), self._known_nodes)
+        spec = with_members_checked(spec, partial(self._admitted, new_storage=False), self._known_nodes)
+        if new_storage:
+            self.references.refuse_nested_storage(spec)
+        return spec
 
     def caveat(self, spec: JobSpec) -> str:
         """Return what the submitter should know, such as what a study may cost. Raises like ``plan``."""
@@ -146,7 +157,7 @@ class Service(OnBehalf):
 
         ``files``: the names in ``spec.bundle``, if that is not stored."""
         warnings = []
-        for each in _with_rivals(self._admitted(spec)) if spec.study else [spec]:
+        for each in with_rivals(self._admitted(spec)) if spec.study else [spec]:
             script = find_script(each)
             if script is None:
                 continue
@@ -184,28 +195,44 @@ class Service(OnBehalf):
         """Return the checkpoint that ``start_from`` refers to; None if the job starts from zero, or if we are ``planning`` and it is in
         code that is not uploaded yet. Raises InvalidSpec, Refused ``bundle_not_found``."""
         wanted = spec.start_from
-        if wanted is None or wanted.path is None:
-            return None if wanted is None else self._origins.named(wanted)
+        if wanted is None:
+            return None
         projects = self._store.projects.all()
         project = projects[admit(spec, projects, self._queries, self._closed).project or DEFAULT_PROJECT]
+        if wanted.path is None:
+            return self._origins.named(wanted, project.name)
         if wanted.in_working_dir:
             if planning and not (spec.bundle and self._has_bundle(spec.bundle)):
                 return None
             self._check_bundle(spec)
         return at_path(spec, project, spec.bundle and self._bundle_url(spec.bundle), self._stored)
 
+    def _resolve_paths(self, job: Job) -> set[DataReference]:
+        """Return the references of a new job's paths. Raises InvalidSpec if their data is gone."""
+        paths = list(list_paths(job.spec, job.origin))
+        if not paths:
+            return set()
+        references = self.references.resolve_paths(paths)
+        # Look again: a job that was deleted since the first check has given no reference.
+        for spec in with_rivals(job.spec):
+            self._inputs.resolved(spec, self._queries, self._ownership)
+        if job.origin and not job.origin.job_id and job.spec.start_from and not job.spec.start_from.in_working_dir:
+            self.starts_from(job.spec)
+        return references
+
     def _add(self, job: Job, event: Event, key: str | None, asked: str, sealed: str | None, values: Mapping[str, str]) -> tuple[Job, bool]:
         """Save a new job. ``asked``: hash of the request, without the ``values`` of its secrets."""
         warnings = self.check_script(job.spec)
+        by_path = self._resolve_paths(job)
         job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
         key = key and (key if self.principal.token is None else f"{self.principal.user} {key}")  # keys have no spaces
-        for spec in _with_rivals(job.spec):
+        for spec in with_rivals(job.spec):
             self._ownership.used_by(spec, job.project)
         if job.parent is not None:
             self._choose_user(job)  # now, because the parent shows who wrote the code, and it may be deleted soon
         unfit = self._known_nodes.never_fit(job.spec.resources)
         try:
-            saved, created = self._store.add_job(job, event, key, asked, sealed)
+            saved, created = self._store.add_job(job, event, key, asked, sealed, by_path)
             self.principal.require(saved.project)  # the user may have left it since the key's first use
             same = created or self._secrets.same(saved.id, sealed)
         except Locked as error:
@@ -251,7 +278,9 @@ class Service(OnBehalf):
             return decide_queue(world, [*filter(waits, world.jobs), new], now).answers[new.id]
 
     def job(self, ref: str) -> Job:
-        """Return the job with this id, else the newest job with this name; active jobs win. Raises NotFound ``job_not_found``."""
+        """Return the job with this id, else the newest job with this name; active jobs win.
+
+        Raises NotFound ``job_not_found``, Refused ``ambiguous_name`` if several projects have the name."""
         job = self._queries.job(ref)
         if job is None:
             raise NotFound("job_not_found", f"no job has the id or name {ref!r}; `keepstep ls` lists them")
@@ -434,15 +463,7 @@ class Service(OnBehalf):
         if newest is not None and newest.state is not AttemptState.ENDED:
             text = f"KeepStep is still cleaning up after attempt {newest.number} of job {job.id}; try again in a moment"
             raise Refused("job_not_removed", text)
-        if steps := self._queries.pinned(job.id):
-            raise Refused(
-                "checkpoint_pinned", f"job {job.id} has pinned checkpoints (steps {', '.join(map(str, steps))}); unpin them first"
-            )
-        if pinned := self._queries.pinned_members(job.id):
-            raise Refused("checkpoint_pinned", f"its member {pinned[0]} has a pinned checkpoint; unpin it first")
-        if users := self._store.begin_delete(job.id, self._clock.now()):
-            text = f"{', '.join(users)} started from a checkpoint of job {job.id} and still needs it"
-            raise Refused("checkpoint_in_use", f"{text}; try again when {users[0]} has saved a checkpoint or ended")
+        self.references.begin_job_deletion(job.id, self._clock.now())
         while job.set_state and (members := self._queries.jobs(None, {}, 100, None, member_of=job.id)[0]):
             for member in members:
                 self.delete(member.id, why)
@@ -502,15 +523,19 @@ class Service(OnBehalf):
         return self.checkpoint(known.job_id, step)
 
     def pin_checkpoint(self, ref: str, step: int, pinned: bool) -> Checkpoint:
-        """Pin a checkpoint, so that retention keeps it, or unpin it. Raises NotFound, Refused ``checkpoint_damaged``."""
+        """Pin a checkpoint, so that retention keeps it, or unpin it.
+
+        Raises NotFound, Refused ``checkpoint_damaged``, ``checkpoint_in_use``, ``input_in_use``."""
         known = self.checkpoint(ref, step)
         if pinned and not _ask_storage(known, self._stored.pin):
             raise NotFound("checkpoint_not_found", f"the checkpoint of step {step} is no longer in storage; retention has removed it")
         if not pinned:
+            self.references.begin_unpin(known)
             _ask_storage(known, self._stored.unpin)
         if pinned != (known.pinned_at is not None):
             now = self._clock.now()
-            self._store.save_pin(known.job_id, known.url, now if pinned else None)
+            if not self._store.save_pin(known.job_id, known.url, now if pinned else None):
+                raise NotFound("checkpoint_not_found", f"job {known.job_id} is being deleted, with its checkpoints")
             text = "is pinned, so KeepStep will not remove it" if pinned else "is no longer pinned"
             self.note(
                 self.job(known.job_id), Event(known.job_id, now, str(EventReason.PIN_CHANGED), f"the checkpoint of step {step} {text}")
@@ -525,7 +550,8 @@ class Service(OnBehalf):
     def drill(self, ref: str, fault: Fault, rank: int) -> str:
         """Inject a real fault into a running job. Return a sentence that says what was done.
 
-        Raises NotFound, Refused ``job_not_running``, ``rank_out_of_range``, ``drill_not_possible``, ``ambiguous_name``.
+        Raises NotFound, Refused ``job_not_running``, ``rank_out_of_range``, ``drill_not_possible``, ``ambiguous_name``,
+        ``checkpoint_in_use``, ``input_in_use``.
         """
         job = with_ranks(self.one(ref))
         if job.state is not JobState.RUNNING or job.desired is not Desired.RUN:
@@ -533,6 +559,8 @@ class Service(OnBehalf):
         world_size = job.spec.resources.world_size
         if not 0 <= rank < world_size:
             raise Refused("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {world_size - 1}, not {rank}")
+        if fault == "corrupt_checkpoint":
+            self._protect_newest_checkpoint(job)
         try:
             done = self._groups.drill(job.id, job.attempt, fault, rank)
         except ValueError as error:
@@ -540,6 +568,16 @@ class Service(OnBehalf):
         self.note(job, Event(job.id, self._clock.now(), str(EventReason.DRILL_INJECTED), done, attempt=job.attempt, rank=rank))
         self._wake.set()
         return done
+
+    def _protect_newest_checkpoint(self, job: Job) -> None:
+        """Raise Refused if a drill would damage a needed or pinned checkpoint. Coordinators check the pin too, except those of 0.2."""
+        checkpoints, _ = self._queries.checkpoints(job.id, NEWEST, None)
+        newest = next((checkpoint for checkpoint in checkpoints if checkpoint.problem is None), None)
+        if newest is None:
+            return
+        self.references.refuse_damage(newest)
+        if newest.pinned_at is not None:
+            raise Refused("drill_not_possible", NEWEST_IS_PINNED)
 
     def note(self, job: Job, event: Event) -> None:
         """Add an event to a job, even if the job changes at the same time."""
@@ -557,7 +595,7 @@ class Service(OnBehalf):
         return self._ownership.may_use(sha256) and self._bundle_exists(sha256)
 
     def _check_bundle(self, spec: JobSpec) -> None:
-        for bundle in (each.bundle for each in _with_rivals(spec) if each.bundle and not self._has_bundle(each.bundle)):
+        for bundle in (each.bundle for each in with_rivals(spec) if each.bundle and not self._has_bundle(each.bundle)):
             text = f"{bundle} was not uploaded; PUT /api/v1/bundles/{bundle} first"
             raise Refused("bundle_not_found", text, "bundle")
 
@@ -566,7 +604,7 @@ class Service(OnBehalf):
         active = [] if JOB_ID.fullmatch(ref) else self._queries.active(ref)
         if len(active) > 1:
             raise Refused("ambiguous_name", f"several active jobs have the name {ref!r}: {', '.join(active)}; use an id instead")
-        return self.job(active[0] if active else ref)
+        return self.job(ref)
 
 
 def check(verb: Verb, job: Job) -> None:
@@ -581,10 +619,6 @@ def with_ranks(job: Job) -> Job:
     if job.set_state is not None:
         raise Refused("job_not_running", f"{job.kind} {job.id} has no ranks; choose a member from `keepstep ls --member-of {job.id}`")
     return job
-
-
-def _with_rivals(spec: JobSpec) -> Iterable[JobSpec]:
-    return rivals(spec, spec.study).values() if spec.study else (spec,)
 
 
 def _ask_storage(checkpoint: Checkpoint, ask: Callable[[str], T]) -> T:

@@ -11,6 +11,7 @@ from pydantic import ValidationError
 from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.core.cost_limits import CostLimit
 from orchestrator.core.model import Chain, Job
+from orchestrator.core.references import explain_unknown_job
 from orchestrator.core.sets.state import SetState
 from orchestrator.core.sets.values import extremes, with_values
 from orchestrator.core.spec import JobSpec, dump, without_values
@@ -29,8 +30,8 @@ def with_parents(spec: JobSpec, queries: JobQueries) -> JobSpec:
     """Return the spec with ids in ``after``. Only existing jobs have ids, which rules out cycles. Raises InvalidSpec."""
     after = []
     for number, each in enumerate(spec.after):
-        if (parent := queries.job(each.job)) is None:
-            raise InvalidSpec(FieldError(f"after.{number}.job", f"no job has the id or name {each.job!r}; `keepstep ls` lists them"))
+        if (parent := queries.job(each.job, spec.project)) is None:
+            raise InvalidSpec(FieldError(f"after.{number}.job", explain_unknown_job(each.job, spec.project)))
         if not parent.state.final and spec.start_from and spec.start_from.job in (each.job, parent.id, parent.name):
             text = f"is chosen at submit, but {parent.id} has not ended. Let it store an output, and name that in `inputs`"
             raise InvalidSpec(FieldError("start_from", text))

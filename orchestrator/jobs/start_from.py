@@ -9,6 +9,7 @@ from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core.model import Checkpoint, Job
 from orchestrator.core.projects import Project
+from orchestrator.core.references import explain_missing_pin, explain_unknown_job
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.spec_sections import StartFrom
@@ -44,18 +45,26 @@ class Origins:
         if not intact and (found or parent.checkpoint_step is not None):
             text = f"all checkpoints of job {parent.id} are damaged or unreadable; to start from step 0, submit the job as a new one"
             raise Refused("no_sound_checkpoint", text)
-        return newest_sound(parent, intact) or parent.origin
+        return newest_sound(parent, intact) or self._inherit_origin(parent)
+
+    def _inherit_origin(self, parent: Job) -> Origin | None:
+        """Return the checkpoint that ``parent`` started from. Its reference ended with it, so that one may be pruned by now."""
+        origin = parent.origin
+        if origin and self._queries.job_names([origin.job_id]) and self._queries.checkpoint(origin.job_id, origin.step) is None:
+            text = f"job {parent.id} started from step {origin.step} of {origin.source}, which is removed by now; submit a new job"
+            raise Refused("no_sound_checkpoint", text)
+        return origin
 
     def skipped_by_retry(self, parent: Job) -> int | None:
         """Return the step of the newest intact checkpoint if a retry skips it because of NaN."""
         newest = next((checkpoint for checkpoint in self._newest(parent) if checkpoint.problem is None), None)
         return newest.step if newest is not None and _ruined(parent, newest) else None
 
-    def named(self, wanted: StartFrom) -> Origin:
-        """Return the checkpoint that ``start_from`` of a job spec refers to. Raises InvalidSpec."""
-        source = self._queries.job(wanted.job or "")
+    def named(self, wanted: StartFrom, project: str | None) -> Origin:
+        """Return the checkpoint that ``start_from`` of a job in ``project`` refers to. Raises InvalidSpec."""
+        source = self._queries.job(wanted.job or "", project)
         if source is None:
-            raise _refusal("job", f"no job has the id or name {wanted.job!r}; `keepstep ls` lists them")
+            raise _refusal("job", explain_unknown_job(wanted.job or "", project))
         source = self._queries.results_of(source)
         self._inventory.refresh(source)
         if wanted.step is not None:
@@ -65,7 +74,7 @@ class Origins:
             if known.problem is not None:
                 raise _refusal("step", _damaged(known))
             if not _stays(source, known):
-                raise _refusal("step", _not_kept(source, known.step))
+                raise _refusal("step", explain_missing_pin(source.id, source.state, known.step))
             return _origin(known)
         intact = [checkpoint for checkpoint in self._newest(source) if checkpoint.problem is None and not _ruined(source, checkpoint)]
         if not intact:
@@ -73,7 +82,7 @@ class Origins:
             raise _refusal("job", f"job {source.id} has no intact checkpoint{other}; choose another job, or leave start_from out")
         kept = next((checkpoint for checkpoint in intact if _stays(source, checkpoint)), None)
         if kept is None:
-            raise _refusal("job", _not_kept(source, intact[0].step))
+            raise _refusal("job", explain_missing_pin(source.id, source.state, intact[0].step))
         return _origin(kept)
 
     def _newest(self, job: Job) -> list[Checkpoint]:
@@ -129,10 +138,3 @@ def no_checkpoint(job: Job, step: int) -> str:
 
 def _damaged(known: Checkpoint) -> str:
     return f"the checkpoint of step {known.step} is damaged: {known.problem}; choose another"
-
-
-def _not_kept(source: Job, step: int) -> str:
-    return (
-        f"job {source.id} is {source.state} and may remove this checkpoint before the new job reads it; "
-        f"pin it first: `keepstep checkpoints pin {source.id} {step}`"
-    )

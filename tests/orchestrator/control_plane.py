@@ -19,6 +19,7 @@ from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.costs import Costs
 from orchestrator.jobs.inputs import InputChecks
 from orchestrator.jobs.measurements import Measurements
+from orchestrator.jobs.references import DataReferences
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
 from orchestrator.loop.cost_pass import CostPass
@@ -55,6 +56,7 @@ class Place:
             inventory=self.inventory,
             folder_of=lambda job: str(folder / job.id),
             inputs=InputChecks(ROOTS, one_machine=True),
+            references=DataReferences(store, ROOTS),
             costs=self.costs,
         )
         self.lease = leading(SqlLeases(store._engine), self.wake)

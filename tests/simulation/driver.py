@@ -18,6 +18,7 @@ from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.errors import Refused, Unavailable
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.inputs import InputChecks
+from orchestrator.jobs.references import DataReferences
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
 from orchestrator.loop.leadership import Leadership
@@ -63,6 +64,7 @@ class Run:
             self.store, self.cluster, self.cluster, self.clock, self.wake,
             secrets=self.secrets, bundle_exists=lambda sha: True, bundle_url=str, stored=StoredCheckpoints(), inventory=self.inventory,
             folder_of=lambda job: job.id, inputs=InputChecks(ROOTS, one_machine=True), new_id=lambda: f"job-{next(ids):012d}",
+            references=DataReferences(self.store, ROOTS),
         )  # fmt: skip
         self.wakes_at = [0.0, 0.0]  # of each server; until then it sleeps
         self.clocks = [JumpyClock(self.clock), JumpyClock(self.clock)]  # of the servers

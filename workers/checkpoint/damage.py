@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from keepstep.snapshot.format import is_frozen
+from keepstep.snapshot.format import PINNED, is_frozen
 from workers.checkpoint.catalog import files_of
 from workers.checkpoint.storage import LocalFolder, open_folder
+
+NEWEST_IS_PINNED = "the newest intact checkpoint is pinned, so the drill must not damage it. Wait for the next one, or unpin it"
 
 
 def corrupt_byte(url: str) -> str:
     """Change one byte in the checkpoint's largest file, and say which. A second call does not undo it. Raises StateError, OSError.
 
-    It spares frozen files, because the previous checkpoint needs them too."""
+    It spares frozen files, because the previous checkpoint needs them too. Raises ValueError if the checkpoint is pinned."""
     folder = open_folder(url)
+    if folder.size(PINNED) is not None:
+        raise ValueError(NEWEST_IS_PINNED)
     largest = max((file for file in files_of(url) if not is_frozen(file.name)), key=lambda file: file.bytes, default=None)
     if largest is None:
         raise FileNotFoundError(f"{url} has no array file that the drill could damage")

@@ -122,7 +122,7 @@ class CheckpointTasks:
         return Pruned(tuple(gone), tuple(stuck))
 
     async def corrupt_newest(self, damaged: Collection[str]) -> str:
-        """Run the drill: damage the newest intact checkpoint, then read it back. Raises ValueError if there is none."""
+        """Run the drill: damage the newest intact checkpoint, then read it back. Raises ValueError if there is none, or it is pinned."""
         found = await self._calls.make(catalog, self._spec.storage_url, limit_s=STALL_S)
         newest = next((c for c in found if c.record is not None and c.url not in damaged and c.url not in self._drilled), None)
         if newest is None or newest.record is None:

@@ -17,7 +17,7 @@ from api.server.streaming import Stream
 from keepstep.client import answers
 from orchestrator.use_cases import UseCases
 
-router = APIRouter(prefix="/jobs/{ref}/checkpoints", tags=["checkpoints"], responses=documented(404, 422), route_class=threads.Route)
+router = APIRouter(prefix="/jobs/{ref}/checkpoints", tags=["checkpoints"], responses=documented(404, 409, 422), route_class=threads.Route)
 Step = Annotated[
     Annotated[int, Field(ge=0, lt=2**63)] | Literal["latest"],
     Path(description="A step, 0 to 2^63 - 1, or `latest`: the newest checkpoint that is not known to be damaged or ruined by NaN."),
@@ -58,7 +58,7 @@ def pin(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
 
 @router.post("/{step}/unpin", summary="Unpin a checkpoint", dependencies=[no_fields], responses=documented(409, 413))
 def unpin(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
-    """KeepStep may remove this checkpoint again. Idempotent."""
+    """KeepStep may remove this checkpoint again. Returns 409 while another job needs it. Idempotent."""
     return checkpoint_answer(here.service.pin_checkpoint(*_resolve(here, ref, step), pinned=False))
 
 

@@ -19,7 +19,7 @@ router = APIRouter(tags=["costs"], route_class=threads.Route)
 HOUR = "A date or a full hour in UTC, such as `2026-03-01` or `2026-03-01T14:00Z`."
 
 
-@router.get("/jobs/{ref}/ledger", summary="Get where a job's time and money went", responses=documented(404, 422))
+@router.get("/jobs/{ref}/ledger", summary="Get where a job's time and money went", responses=documented(404, 409, 422))
 def ledger(here: ServerContext, ref: Ref) -> answers.Ledger:
     """Every second in which the job held nodes is in exactly one bucket. While the job runs, its newest seconds may still change their
     bucket."""

@@ -15,7 +15,7 @@ from api.server.streaming import EVENTS, Stream
 from keepstep.client import answers
 
 MAX_ID = 2**63 - 1
-router = APIRouter(prefix="/jobs/{ref}", tags=["history"], responses=documented(404, 422), route_class=threads.Route)
+router = APIRouter(prefix="/jobs/{ref}", tags=["history"], responses=documented(404, 409, 422), route_class=threads.Route)
 
 
 @router.get("/attempts", summary="List a job's attempts")

@@ -99,7 +99,8 @@ class DrillRequest(BaseModel):
     fault: Fault = Field(
         description="kill: send SIGKILL to the rank. stop: send SIGSTOP to the rank. hang: block the rank's main thread forever. oom: let "
         "the rank run out of memory in a small cgroup, or raise MemoryError if KeepStep cannot create one. exit: let the rank exit. agent: "
-        "kill the agent on the rank's node. corrupt_checkpoint: change one byte of the newest complete checkpoint (ignores `rank`)."
+        "kill the agent on the rank's node. corrupt_checkpoint: change one byte of the newest complete checkpoint (ignores `rank`), "
+        "unless it is pinned or another job needs it."
     )
     rank: int = Field(0, ge=0, lt=MAX_WORLD_SIZE, description=f"The affected rank, 0 to world size - 1, at most {MAX_WORLD_SIZE - 1}.")
 
@@ -194,7 +195,7 @@ def plan(here: ServerContext, submitted: Submitted) -> answers.Plan:
     return plan_answer(here.service.plan(spec), here.service.starts_from(spec), here.service.caveat(spec), chosen, warnings)
 
 
-@router.get("", summary="List jobs", responses=documented(404, 422))
+@router.get("", summary="List jobs", responses=documented(404, 409, 422))
 def jobs(
     here: ServerContext,
     limit: Limit = 50,
@@ -237,7 +238,7 @@ def _possible(name: str, value: str) -> bool:
     return True
 
 
-@router.get("/{ref}", summary="Get a job", responses=documented(404, 422))
+@router.get("/{ref}", summary="Get a job", responses=documented(404, 409, 422))
 def job(here: ServerContext, ref: Ref) -> answers.Job:
     """Returns the job with this id or name."""
     return _out(here, here.service.job(ref))

@@ -20,7 +20,7 @@ from orchestrator.core.spec_sections import MAX_WORLD_SIZE
 from orchestrator.core.spec_values import refuse
 from workers.contract.execs import CHUNK_BYTES, ExecInput, Terminal
 
-router = APIRouter(prefix="/jobs/{ref}", tags=["inside a job"], responses=documented(404, 422), route_class=threads.Route)
+router = APIRouter(prefix="/jobs/{ref}", tags=["inside a job"], responses=documented(404, 409, 422), route_class=threads.Route)
 ExecId = Annotated[str, Path(min_length=1, max_length=100, description="Id of the command, 1 to 100 characters.")]
 COMMAND_BYTES = 16 * 1024
 _OUTPUT = threads.Threads("exec-output", 8)  # they mostly wait; more would use up the calls to Ray that the control loop needs too

@@ -26,7 +26,7 @@ ANSWER = "Plain text. With `Accept: text/event-stream`, a stream of the events `
     "/logs", summary="Read or follow a job's logs", response_class=Stream,
     responses={
         200: {"description": ANSWER, "content": {"text/plain": {}, EVENTS: {}}},
-        **documented(404, 422),
+        **documented(404, 409, 422),
     },
 )  # fmt: skip
 async def logs(
@@ -74,7 +74,7 @@ async def logs(
 
 @router.get(
     "/logs/preparation", summary="Read how a job's nodes were prepared", response_class=Stream,
-    responses={200: {"description": "Plain text", "content": {"text/plain": {}}}, **documented(404, 422)},
+    responses={200: {"description": "Plain text", "content": {"text/plain": {}}}, **documented(404, 409, 422)},
 )  # fmt: skip
 async def preparation(here: ServerContext, ref: Ref) -> Stream:
     """Returns the output of uv and `runtime.setup` from each node and attempt, oldest first. Empty if there was nothing to prepare."""
@@ -84,7 +84,7 @@ async def preparation(here: ServerContext, ref: Ref) -> Stream:
 
 
 @router.get(
-    "/logs/search", summary="Search a job's logs", responses=documented(404, 422),
+    "/logs/search", summary="Search a job's logs", responses=documented(404, 409, 422),
     description=f"Searches the logs of all attempts from the end. Stops after `limit` lines, {log_search.MAX_BYTES // 1024**2} MiB or "
     f"{log_search.MAX_S:g} s. To reach older lines, choose a rank or a generation.",
 )  # fmt: skip

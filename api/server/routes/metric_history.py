@@ -15,7 +15,7 @@ from keepstep.client import answers
 from keepstep.protocol.status_page import MAX_STEP
 from orchestrator.jobs.metric_history import POINTS, Curves, MetricHistory
 
-router = APIRouter(prefix="/jobs/{ref}/metrics", tags=["history"], responses=documented(404, 422), route_class=threads.Route)
+router = APIRouter(prefix="/jobs/{ref}/metrics", tags=["history"], responses=documented(404, 409, 422), route_class=threads.Route)
 Names = Annotated[
     list[str] | None,
     Query(max_length=500, description="Only these metrics. Separate names with commas, or repeat this up to 500 times. Default: all."),

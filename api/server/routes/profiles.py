@@ -18,7 +18,7 @@ from api.server.streaming import Stream
 from keepstep.client import answers
 from orchestrator.core.spec_sections import MAX_WORLD_SIZE
 
-router = APIRouter(prefix="/jobs/{ref}/profiles", tags=["profiles"], responses=documented(404, 422), route_class=threads.Route)
+router = APIRouter(prefix="/jobs/{ref}/profiles", tags=["profiles"], responses=documented(404, 409, 422), route_class=threads.Route)
 ProfileId = Annotated[str, Path(min_length=1, max_length=100, description="Id of the profile, 1 to 100 characters.")]
 BINARY = "application/octet-stream"
 _STORAGE = threads.Threads("profiles")

@@ -17,7 +17,7 @@ from api.server.pagination import Page, page_of
 from keepstep.client import answers
 from keepstep.client.upload_manifest import CHECKSUM, MAX_MANIFEST, PART_BYTES, SCHEME, UPLOAD_ID
 from orchestrator.adapters.storage.uploads import Upload
-from orchestrator.errors import NotFound, Refused
+from orchestrator.errors import NotFound
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/uploads", tags=["uploads"], route_class=threads.Route)
@@ -52,6 +52,8 @@ async def announce_upload(here: ServerContext, request: Request, upload_id: Uplo
     sender = await _STORAGE.ask(here.ownership.unproven_sender, upload_id)
     upload, missing = await _STORAGE.within(STORE_S, partial(here.uploads.announce, upload_id, await _body(request, MAX_MANIFEST), sender))
     await _STORAGE.ask(here.ownership.began if missing else here.ownership.sent, upload_id)
+    if upload.complete:
+        await _STORAGE.ask(here.service.references.reopen_upload, upload_id)
     return {"upload": _answer(upload), "missing": missing}
 
 
@@ -80,8 +82,7 @@ async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
     await _STORAGE.ask(_require_own, here, upload_id)
     upload = await _STORAGE.ask(here.uploads.get, upload_id)
     await _STORAGE.ask(here.ownership.require_sole, upload_id, upload.complete)
-    if users := await _STORAGE.run(here.queries.reading_upload, upload_id):
-        raise Refused("input_in_use", f"upload {upload_id} is an input of {', '.join(users)}; try again when {users[0]} has ended")
+    await _STORAGE.run(here.service.references.begin_upload_deletion, upload_id)
     await _STORAGE.within(STORE_S, partial(here.uploads.remove, upload_id))
     await _STORAGE.ask(here.ownership.forget, upload_id)
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any, TypeVar
 
-from sqlalchemy import Engine, Executable, Table, Text, bindparam, case, func, select
+from sqlalchemy import Connection, Engine, Executable, Row, Table, Text, bindparam, case, func, select
 
-from keepstep.client.upload_manifest import SCHEME
 from keepstep.reasons import WARNINGS
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.engine import reading
@@ -15,7 +14,6 @@ from orchestrator.adapters.db.feed import SqlFeed
 from orchestrator.adapters.db.gpu_history import read_samples
 from orchestrator.adapters.db.job_lists import matching, page_of_jobs
 from orchestrator.adapters.db.metrics import figures
-from orchestrator.adapters.db.origins import active_with
 from orchestrator.adapters.db.pages import named, readable, select_without
 from orchestrator.adapters.db.rows import clean, value
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOB_GPU_SAMPLES, JOBS, LABELS
@@ -24,6 +22,7 @@ from orchestrator.core.gpu_use import GpuSample
 from orchestrator.core.metrics import JobMetrics
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.states import FINAL, JobState
+from orchestrator.errors import Refused
 from orchestrator.principal import Principal
 from workers.contract.messages import Incident
 
@@ -55,16 +54,25 @@ class JobQueries:
     def feed(self) -> SqlFeed:
         return SqlFeed(self._engine, self._visible)
 
-    def job(self, ref: str) -> Job | None:
-        """Load and authorize a job: the one with this id, else the newest with this name; active jobs win.
+    def job(self, ref: str, project: str | None = None) -> Job | None:
+        """Load and authorize a job: the one with this id, else the newest with this name in ``project``; active jobs win.
 
-        Jobs that the principal may not view do not exist. Raises Forbidden if it lacks the request's permission for the job."""
+        Jobs that the principal may not view do not exist. Raises Forbidden if it lacks the request's permission for the job.
+        Without ``project``, raises Refused ``ambiguous_name`` if several projects have the name."""
         if clean(ref) != ref:
             return None
-        by_id, by_name = (query.where(*self._visible) if self._visible else query for query in (_BY_ID, _BY_NAME))
+        by_id = _BY_ID.where(*self._visible) if self._visible else _BY_ID
         with reading(self._engine) as connection:
-            found = connection.execute(by_id, {"ref": ref}).first() or connection.execute(by_name, {"ref": ref}).first()
+            found = connection.execute(by_id, {"ref": ref}).first() or self._find_by_name(connection, ref, project)
         return None if found is None else self._authorized(value(Job, JOBS, named(JOBS, found)))
+
+    def _find_by_name(self, connection: Connection, name: str, project: str | None) -> Row[Any] | None:
+        having_name = select(JOBS.c.project).where(JOBS.c.name == name, *self._visible).distinct()
+        projects = [project] if project else sorted(connection.scalars(having_name))
+        if len(projects) > 1:
+            text = f"several projects have a job with the name {name!r}: {', '.join(projects[:20])}"
+            raise Refused("ambiguous_name", f"{text}; use an id instead, which `keepstep ls` shows")
+        return connection.execute(_BY_NAME.where(JOBS.c.project.in_(projects), *self._visible), {"ref": name}).first()
 
     def results_of(self, job: Job) -> Job:
         """Return the best member of a sweep, and any other job itself."""
@@ -81,11 +89,6 @@ class JobQueries:
             return []
         query = select(JOBS.c.id).where(JOBS.c.name == name, JOBS.c.state.in_(OPEN_STATES), *self._visible)
         return [job.id for job in self._rows(query.order_by(JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(20))]
-
-    def reading_upload(self, upload_id: str) -> list[str]:
-        """Return ids of active jobs that have this upload as an input."""
-        with reading(self._engine) as connection:
-            return active_with(connection, f'"{SCHEME}{upload_id}"')
 
     def jobs(
         self,
@@ -200,16 +203,6 @@ class JobQueries:
         query = select(CHECKPOINTS).where(CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.step == step)
         query = query.order_by(CHECKPOINTS.c.attempt.desc(), CHECKPOINTS.c.generation.desc()).limit(1)
         return self._one(Checkpoint, CHECKPOINTS, query)
-
-    def pinned(self, job_id: str) -> list[int]:
-        """Return the steps of the job's pinned checkpoints."""
-        mine = (CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.pinned_at.is_not(None))
-        return [step for (step,) in self._rows(select(CHECKPOINTS.c.step).where(*mine).order_by(CHECKPOINTS.c.step))]
-
-    def pinned_members(self, set_id: str) -> list[str]:
-        """Return the ids of some members that have pinned checkpoints."""
-        query = select(JOBS.c.id).join(CHECKPOINTS).where(JOBS.c.member_of == clean(set_id), CHECKPOINTS.c.pinned_at.is_not(None))
-        return [job_id for (job_id,) in self._rows(query.limit(3))]
 
     def figures(self) -> JobMetrics:
         """Return figures over all jobs for ``/metrics``."""

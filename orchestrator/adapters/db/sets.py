@@ -19,12 +19,13 @@ from orchestrator.adapters.db.notices import add_notices
 from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.pages import named, readable
 from orchestrator.adapters.db.queries import OPEN_STATES
-from orchestrator.adapters.db.rows import encoded, fields, row
+from orchestrator.adapters.db.rows import clean, encoded, fields, row
 from orchestrator.adapters.db.statements import guarded_update, insert_events, insert_job, upsert
 from orchestrator.adapters.db.tables import JOBS, MEMBERS, REPORTS, SECRETS
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Event, Job, Parent
 from orchestrator.core.notices import about_job
+from orchestrator.core.references import list_named_references
 from orchestrator.core.sets.moves import Moves, Seen
 from orchestrator.core.sets.state import Member, SetState, Status
 from orchestrator.core.states import Desired, JobState
@@ -86,8 +87,8 @@ class SqlSets:
             guarded_update(connection, job, _STATUS)
             insert_events(connection, job, moves.events)
             sealed = connection.execute(select(SECRETS.c.sealed).where(SECRETS.c.job_id == job.id)).scalar() if new else None
-            for made, event in new:
-                insert_job(connection, made, event, sealed)
+            for made, event in new:  # the set outlives its members, and holds the references of their paths
+                insert_job(connection, made, event, sealed, list_named_references(made.spec, made.origin))
             upsert(
                 connection, MEMBERS, [row(MEMBERS, each) | {"set_id": job.id} for each in (*moves.members, *started)], ("set_id", "number")
             )
@@ -131,3 +132,14 @@ def _cancel_members(connection: Connection, job: Job) -> None:
     is_new = or_(JOBS.c.desired != Desired.CANCEL.value, JOBS.c.forced.is_(False) if job.forced else false())
     for chosen in (JOBS.c.id.in_([*first]), others):
         connection.execute(update(JOBS).where(chosen, is_new).values(**wanted, version=JOBS.c.version + 1))
+
+
+def active_set_with(connection: Connection, job_id: str) -> str | None:
+    """Return the id of a set that has not ended and has this member, or of a retry that has taken over members of this set."""
+    listing = select(MEMBERS.c.set_id).join(JOBS, JOBS.c.id == MEMBERS.c.set_id)
+    active = listing.where(MEMBERS.c.job_id == clean(job_id), JOBS.c.state.in_(OPEN_STATES))
+    member = JOBS.alias("member")
+    own = select(member.c.id).where(member.c.member_of == clean(job_id))
+    retry = listing.where(MEMBERS.c.job_id.in_(own), MEMBERS.c.set_id != clean(job_id))
+    found: str | None = connection.execute(active.limit(1)).scalar() or connection.execute(retry.limit(1)).scalar()
+    return found

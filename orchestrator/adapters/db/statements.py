@@ -5,7 +5,7 @@ Statements that every reconciler pass runs are cached, because building one take
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Any
@@ -15,8 +15,9 @@ from sqlalchemy.dialects import postgresql, sqlite
 
 from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.rows import clean, row
-from orchestrator.adapters.db.tables import CHECKPOINTS, EVENTS, JOBS, LABELS, SECRETS
+from orchestrator.adapters.db.tables import CHECKPOINTS, EVENTS, JOBS, LABELS, REFERENCES, SECRETS
 from orchestrator.core.model import Event, Job
+from orchestrator.core.references import DataReference
 from orchestrator.errors import Conflict
 from workers.contract.messages import CheckpointCheck
 
@@ -40,8 +41,9 @@ def guarded(names: tuple[str, ...]) -> Any:
     return update(JOBS).where(JOBS.c.id == bindparam("job"), JOBS.c.version == bindparam("read")).values(changes)
 
 
-def insert_job(connection: Connection, job: Job, event: Event, sealed: str | None) -> None:
-    connection.execute(insert(JOBS), row(JOBS, job))
+def insert_job(connection: Connection, job: Job, event: Event, sealed: str | None, references: Iterable[DataReference]) -> None:
+    connection.execute(insert(JOBS), row(JOBS, job) | {"references_recorded": True})
+    insert_references(connection, job.id, references)
     if sealed is not None:
         connection.execute(insert(SECRETS), {"job_id": job.id, "sealed": sealed})
     if job.spec.labels:
@@ -49,6 +51,11 @@ def insert_job(connection: Connection, job: Job, event: Event, sealed: str | Non
         connection.execute(insert(LABELS), labels)
     insert_events(connection, job, [event])
     notify(connection)
+
+
+def insert_references(connection: Connection, job_id: str, references: Iterable[DataReference]) -> None:
+    if rows := [row(REFERENCES, reference) | {"job_id": job_id} for reference in set(references)]:
+        connection.execute(insert(REFERENCES), rows)
 
 
 def insert_events(connection: Connection, job: Job, events: Sequence[Event]) -> None:

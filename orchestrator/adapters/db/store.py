@@ -8,7 +8,6 @@
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Collection, Sequence
 from secrets import token_hex
 
@@ -26,20 +25,13 @@ from orchestrator.adapters.db.metrics import archive
 from orchestrator.adapters.db.nodes import SqlNodes
 from orchestrator.adapters.db.notices import SqlOutbox, add_notices
 from orchestrator.adapters.db.notifications import notify
-from orchestrator.adapters.db.origins import (
-    active_retry,
-    active_set_with,
-    lock_sources,
-    members_in_use,
-    readers_of,
-    waiting_for_checkpoint_of,
-)
 from orchestrator.adapters.db.pages import named
 from orchestrator.adapters.db.people import SqlPeople
 from orchestrator.adapters.db.projects import SqlProjects
 from orchestrator.adapters.db.queries import FINAL_STATES, OPEN_STATES, JobQueries
+from orchestrator.adapters.db.references import SqlReferences, find_job_dependents, lock_jobs, lock_sources
 from orchestrator.adapters.db.rows import clean, row, value
-from orchestrator.adapters.db.sets import SqlSets, take_over_members
+from orchestrator.adapters.db.sets import SqlSets, active_set_with, take_over_members
 from orchestrator.adapters.db.statements import (
     guarded,
     guarded_update,
@@ -55,6 +47,7 @@ from orchestrator.adapters.db.write_probe import WriteProbe
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Attempt, Event, Job
 from orchestrator.core.notices import about_job, preemptions
+from orchestrator.core.references import DataReference, DependentJob, list_named_references
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.errors import KeyReused, Refused, Unreadable
 from orchestrator.principal import SERVER, Principal
@@ -62,7 +55,6 @@ from workers.contract.messages import CheckpointCheck, CheckpointRecord
 
 _log = logging.getLogger(__name__)
 
-_BUNDLE = re.compile(r'"bundle":"([0-9a-f]{64})"')
 _ATTEMPT_OPEN = sorted(state.value for state in AttemptState if state != AttemptState.ENDED)
 _INTENT = ("desired", "grace_s", "forced", "suspended_by")
 _FIXED = (
@@ -79,6 +71,7 @@ _FIXED = (
     "kind",
     "member_of",
     "chosen",
+    "references_recorded",
 )
 _OF_OTHERS = ("cost_limit", "stop_at")
 _EXPLANATION = ("reason", "message", "estimated_start_at", "look_again_at", "turn", "pause")
@@ -110,6 +103,7 @@ class SqlStore(JobQueries):
         self._write_probe, self.capacity = WriteProbe(engine), SqlCapacity(engine)
         self.nodes, self.outbox, self.ledger = SqlNodes(engine), SqlOutbox(engine), SqlLedger(engine)
         self.sets, self.limits = SqlSets(engine), SqlCostLimits(engine)
+        self.references = SqlReferences(engine)
         self.people, self.projects, self.audit = SqlPeople(engine), SqlProjects(engine), SqlAudit(engine)
 
     def queries(self, principal: Principal) -> JobQueries:
@@ -122,35 +116,41 @@ class SqlStore(JobQueries):
 
     # intent
 
-    def add_job(self, job: Job, event: Event, idempotency_key: str | None, body_hash: str, sealed: str | None = None) -> tuple[Job, bool]:
+    def add_job(
+        self,
+        job: Job,
+        event: Event,
+        idempotency_key: str | None,
+        body_hash: str,
+        sealed: str | None = None,
+        by_path: Collection[DataReference] = (),
+    ) -> tuple[Job, bool]:
         """Insert the job and return (job, True). Return (existing job, False) if the key already made one or the same retry is still
-        active. Raises KeyReused, Gone."""
+        active. ``by_path``: the references of its paths. Raises KeyReused, and the errors of ``lock_sources``."""
+        references = {*list_named_references(job.spec, job.origin), *by_path}
         with writing(self._engine) as connection:
-            lock_sources(connection, job)
-            active = active_retry(connection, job)
+            lock_sources(connection, references, job.parent)
+            active = _active_retry(connection, job)
             if (existing := self._by_key(connection, active or job, idempotency_key, body_hash) or active) is not None:
                 return existing, False
-            insert_job(connection, job, event, sealed)
+            insert_job(connection, job, event, sealed, references)
             if job.set_state is not None and job.set_state.started:
                 take_over_members(connection, job)
         return job, True
 
-    def begin_delete(self, job_id: str, now: float) -> list[str]:
-        """Mark the job as being deleted. If active jobs still need its checkpoints, return their ids and change nothing.
+    def begin_delete(self, job_id: str, now: float) -> list[DependentJob]:
+        """Mark the job as being deleted. If other jobs still need its data, return them and change nothing.
 
-        Raises Refused ``input_in_use`` if they need its outputs."""
+        Raises Refused ``checkpoint_pinned``, ``member_in_use``."""
         with writing(self._engine) as connection:
-            connection.execute(select(JOBS.c.id).where(JOBS.c.id == clean(job_id)).with_for_update())
-            sources = [job_id, *members_in_use(connection, job_id)]
-            if readers := [reader for source in sources for reader in readers_of(connection, source)]:
-                text = f"an output of job {job_id} is an input of {', '.join(readers)}; try again when {readers[0]} has ended"
-                raise Refused("input_in_use", text)
-            if listed := active_set_with(connection, job_id):
+            lock_jobs(connection, [job_id])
+            if listed := active_set_with(connection, job_id):  # first, because a set hands its need on to a new member
                 raise Refused("member_in_use", f"{listed} still needs job {job_id} or its members; delete {listed} first")
-            users = [user for source in sources for user in waiting_for_checkpoint_of(connection, source)]
-            if not users:
-                connection.execute(update(JOBS).where(JOBS.c.id == clean(job_id)).values(deleting_at=now))
-        return users
+            if dependents := find_job_dependents(connection, job_id):
+                return dependents
+            _refuse_pinned(connection, job_id)
+            connection.execute(update(JOBS).where(JOBS.c.id == job_id).values(deleting_at=now))
+        return []
 
     def _by_key(self, connection: Connection, job: Job, key: str | None, body_hash: str) -> Job | None:
         """Return the job that an earlier request with this key made. Else link a new key to ``job`` and return None. Raises KeyReused."""
@@ -254,12 +254,6 @@ class SqlStore(JobQueries):
         query = select(JOBS.c.id).where(JOBS.c.deleting_at.is_not(None)).order_by(JOBS.c.deleting_at)
         return [job.id for job in self._rows(query)]
 
-    def bundles_in_use(self) -> set[str]:
-        """Return the sha256 of every bundle that a job uses."""
-        with reading(self._engine) as connection:
-            specs = connection.execute(select(JOBS.c.spec).where(JOBS.c.spec.contains('"bundle":"'))).scalars()
-            return {sha256 for spec in specs for sha256 in _BUNDLE.findall(spec)}
-
     def checkpoint_urls(self, job_id: str) -> set[str]:
         """Return the URLs of all listed checkpoints of a job."""
         return {url for (url,) in self._rows(select(CHECKPOINTS.c.url).where(CHECKPOINTS.c.job_id == clean(job_id)))}
@@ -283,11 +277,14 @@ class SqlStore(JobQueries):
         with writing(self._engine) as connection:
             record_check(connection, job_id, check)
 
-    def save_pin(self, job_id: str, url: str, at: float | None) -> None:
-        """Save since when (Unix seconds) a checkpoint is pinned; None: not pinned."""
+    def save_pin(self, job_id: str, url: str, at: float | None) -> bool:
+        """Save since when (Unix seconds) a checkpoint is pinned; None: not pinned. Return False if its job is already being deleted."""
         mine = (CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.url == clean(url))
         with writing(self._engine) as connection:
+            if job_id not in lock_jobs(connection, [job_id]):
+                return False
             connection.execute(update(CHECKPOINTS).where(*mine).values(pinned_at=at))
+        return True
 
     def delete_job(self, job_id: str) -> None:
         """Delete a job with all its rows. Its usage and its share in the counters stay."""
@@ -344,3 +341,22 @@ def _save_attempt(connection: Connection, attempt: Attempt, same_ranks: bool) ->
         if connection.execute(_UPDATE_ATTEMPT, row(ATTEMPTS, attempt, _BESIDES_RANKS) | keys).rowcount:
             return
     upsert(connection, ATTEMPTS, [row(ATTEMPTS, attempt)], ("job_id", "number"))
+
+
+def _active_retry(connection: Connection, job: Job) -> Job | None:
+    """Return an active retry with the same parent, origin and spec as ``job``. None if there is none, or ``job`` is not a retry."""
+    if job.parent is None:
+        return None
+    columns = row(JOBS, job, ("parent", "origin"))
+    siblings = and_(JOBS.c.parent == columns["parent"], JOBS.c.origin == columns["origin"], JOBS.c.state.in_(OPEN_STATES))
+    found = connection.execute(select(JOBS).where(siblings).order_by(JOBS.c.created_at)).all()
+    retries = (value(Job, JOBS, named(JOBS, columns)) for columns in found)
+    return next((retry for retry in retries if retry.spec == job.spec), None)
+
+
+def _refuse_pinned(connection: Connection, job_id: str) -> None:
+    is_pinned = CHECKPOINTS.c.pinned_at.is_not(None)
+    if steps := sorted(connection.scalars(select(CHECKPOINTS.c.step).where(CHECKPOINTS.c.job_id == job_id, is_pinned))):
+        raise Refused("checkpoint_pinned", f"job {job_id} has pinned checkpoints (steps {', '.join(map(str, steps))}); unpin them first")
+    if member := connection.scalar(select(JOBS.c.id).join(CHECKPOINTS).where(JOBS.c.member_of == job_id, is_pinned).limit(1)):
+        raise Refused("checkpoint_pinned", f"its member {member} has a pinned checkpoint; unpin it first")

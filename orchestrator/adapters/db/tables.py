@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy import BigInteger, Boolean, Column, Double, ForeignKey, Index, Integer, MetaData, Table, Text, UniqueConstraint, text
+from sqlalchemy import BigInteger, Boolean, Column, Double, ForeignKey, Index, Integer, MetaData, Table, Text, UniqueConstraint, false, text
 
 from orchestrator.core.projects import DEFAULT_PROJECT
 from workers.contract.timesheet import TIMED_BUCKETS, Bucket
@@ -118,6 +118,7 @@ JOBS = Table(
     _added_json("cost_limit", "null"),
     _number("stop_at", null=True),
     _added_json("chosen", "[]"),
+    Column("references_recorded", Boolean, nullable=False, server_default=false(), index=True),  # servers of 0.2 record none
     Index(None, "kind", "state"),
     Index(None, "member_of", "state", "created_at", "id", "name"),  # lists leave members out
     Index(None, "member_of", "ended_at", "id"),
@@ -144,6 +145,20 @@ MEMBERS = Table(
     Index(None, "set_id", "status", "number"),
     Index(None, "job_id"),
 )
+
+# What each job needs: see ``DataReference``.
+REFERENCES = Table(
+    "data_references",
+    METADATA,
+    _job_id(primary_key=True),
+    Column("kind", Text, primary_key=True),
+    Column("source", Text, primary_key=True),
+    Column("checkpoint", Text, primary_key=True),
+    Index(None, "source"),
+)
+
+# A submit may have seen such an upload in storage just before its deletion.
+DELETED_UPLOADS = Table("deleted_uploads", METADATA, Column("id", Text, primary_key=True))
 
 REPORTS = Table("reports", METADATA, _job_id(primary_key=True), _json("report"))  # of studies
 

@@ -9,9 +9,10 @@ from __future__ import annotations
 import json
 import re
 import time
+from collections.abc import Collection
 from dataclasses import asdict, dataclass, replace
 
-from keepstep.client.upload_manifest import MANIFEST, PARTS, UPLOAD_ID, Manifest, belongs_to, checksum
+from keepstep.client.upload_manifest import MANIFEST, PARTS, SCHEME, UPLOAD_ID, Manifest, belongs_to, checksum
 from orchestrator.errors import NotFound, Refused
 from workers.checkpoint.storage import LocalFolder, RemoteFolder, StorageFull, open_folder, read_small
 
@@ -97,9 +98,12 @@ class Uploads:
         folder.remove(SUMMARY)  # first, so that no job can start on the rest
         folder.remove_all()
 
-    def remove_incomplete(self, moment: float) -> list[str]:
-        """Remove incomplete uploads that no client has continued since ``moment`` (Unix seconds). Return their ids."""
+    def remove_incomplete(self, moment: float, needed: Collection[str] = ()) -> list[str]:
+        """Remove incomplete uploads that no client has continued since ``moment`` (Unix seconds). Return their ids.
+
+        ``needed``: the URLs of uploads that must stay."""
         abandoned = [upload.id for upload in self.all() if not upload.complete and upload.updated_at < moment]
+        abandoned = [upload_id for upload_id in abandoned if SCHEME + upload_id not in needed]
         for upload_id in abandoned:
             self.remove(upload_id)
         return abandoned

@@ -174,7 +174,7 @@ def test_a_start_that_is_not_possible_names_its_field(place: Place) -> None:
         assert place.store.jobs(None, {}, 50, None) == before
         return str(caught.value)
 
-    assert refused(job="nothing") == "start_from.job: no job has the id or name 'nothing'; `keepstep ls` lists them"
+    assert refused(job="nothing").startswith("start_from.job: no job has the id or name 'nothing' in project default; ")
     assert refused(job=source.id, step=7).startswith(f"start_from.step: job {source.id} has no checkpoint of step 7")
     fresh = place.submit(name="fresh")
     assert refused(job=fresh.id).startswith(f"start_from.job: job {fresh.id} has no intact checkpoint; choose another job")

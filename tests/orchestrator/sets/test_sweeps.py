@@ -178,6 +178,17 @@ def test_a_refused_deletion_deletes_no_member(lab: Lab) -> None:
     assert (len(lab.members(job)), lab.get(job).deleting_at) == (3, None)
 
 
+@pytest.mark.slow
+def test_the_best_member_stays_for_a_job_that_awaits_the_sweeps_output(lab: Lab) -> None:
+    job = lab.submit(success={"steps": 20}, outputs={"model": "out"}, sweep={"parameters": {"X": [0, 1]}} | LOSS)
+    reader = lab.submit(after=[{"job": job.id}], inputs={"base": {"job": job.id, "output": "model"}})
+    job = lab.until(job)
+    with pytest.raises(Refused, match=reader.id):
+        lab.service.delete(job.results_id)
+    (loser,) = (member for member in lab.members(job) if member.id != job.results_id)
+    assert lab.store.begin_delete(loser.id, lab.clock.now()) == []
+
+
 @pytest.mark.parametrize(("command", "value"), [(["train", "$Y" * 200], "b" * 1000), (["$Y"], "")])
 def test_a_sweep_is_refused_if_any_member_would_be(lab: Lab, command: list[str], value: str) -> None:
     with pytest.raises(InvalidSpec, match="command"):

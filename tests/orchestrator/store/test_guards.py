@@ -176,7 +176,7 @@ def test_a_job_that_cannot_be_read_keeps_no_other_from_being_deleted(engine: Eng
         store.add_job(job, submitted(job), None, "h")
     spoil(engine, JOBS, retry, spec="{}")
     assert store.begin_delete(other.id, T0) == []
-    assert store.begin_delete(ended.id, T0) == [retry.id]
+    assert [each.id for each in store.begin_delete(ended.id, T0)] == [retry.id]
 
 
 def test_a_state_of_another_version_is_left_out_of_the_figures(engine: Engine, store: SqlStore, job: Job) -> None:

@@ -67,7 +67,7 @@ def test_twenty_retries_at_once_are_one(store: SqlStore) -> None:
 def test_a_job_stays_while_a_retry_has_nothing_of_its_own(store: SqlStore) -> None:
     parent = parent_in(store)
     child, _ = add(store, retry_of(parent, 2))
-    assert store.begin_delete(parent.id, T0) == [child.id]
+    assert [each.id for each in store.begin_delete(parent.id, T0)] == [child.id]
     assert store.job(parent.id) == parent
     store.save_step(JobStep(replace(child, checkpoint_step=60), None), FENCE)
     assert store.begin_delete(parent.id, T0) == []
@@ -87,7 +87,7 @@ def test_a_job_that_starts_from_another_keeps_it_too(store: SqlStore) -> None:
     assert add(store, job) == (job, True)
     again = replace(job, id="job-aaaaaaaaaaaa")
     assert add(store, again) == (again, True), "only retries count as duplicates"
-    assert store.begin_delete(source.id, T0) == sorted([job.id, again.id])
+    assert [each.id for each in store.begin_delete(source.id, T0)] == sorted([job.id, again.id])
     for user in (job, again):
         store.save_step(JobStep(replace(user, state=JobState.FAILED, ended_at=T0), None), FENCE)
     assert store.begin_delete(source.id, T0) == []
