@@ -39,11 +39,11 @@ def open_passages(url: str) -> None:
     """Let the Unix users of projects reach what is meant for them. Raises OSError, with the remedy if a folder above is closed."""
     if (home := local_path(url)) is None:
         return
-    make_storage_folder(home)
+    for name in PASSAGES:  # even behind an obstacle, so that a job gets far enough to name it
+        make_storage_folder(home / name)
     if obstacle := _find_obstacle(home, "the storage", MOVE_STORAGE):
         raise PermissionError(obstacle)
     for name, mode in PASSAGES.items():
-        make_storage_folder(home / name)
         permit(home / name, restricted_mode(home / name) | mode)
     permit(home, home.stat().st_mode | 0o001)
 
