@@ -30,6 +30,7 @@ from orchestrator.core.isolation import DEFAULT_UIDS
 from orchestrator.core.lease import Lease, foreign
 from orchestrator.core.model import Job
 from orchestrator.core.scheduling.contenders import Rules
+from orchestrator.core.user_limits import UserLimits
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.costs import Costs
 from orchestrator.jobs.inputs import InputChecks
@@ -55,6 +56,7 @@ from orchestrator.people.job_users import JobUsers
 from orchestrator.people.ownership import Ownership
 from orchestrator.people.project_users import ProjectUsers
 from orchestrator.people.projects import Projects
+from orchestrator.people.storage_quota import StorageQuota
 from orchestrator.people.users import Users
 from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes
 from orchestrator.principal import Principal
@@ -91,6 +93,10 @@ class Control:
     cluster_problem: Callable[[], str | None] = lambda: None  # why this server is not connected to Ray; None: it is
     _leader_clock: RemoteClock = field(default_factory=RemoteClock)
 
+    @property
+    def user_limits(self) -> UserLimits:
+        return self.service.user_limits
+
     def use_cases(self, principal: Principal) -> UseCases:
         """Return the use cases, each acting for ``principal``."""
         return UseCases(
@@ -99,6 +105,7 @@ class Control:
             self.store.use_ticket, Live(self.service.acting_for(principal), self.groups, self.clock),
             self.users.acting_for(principal), self.projects.acting_for(principal), Ownership(self.store.projects).acting_for(principal),
             self.store.audit.page, self.reports, self.targets.acting_for(principal),
+            StorageQuota(self.store.stored_bytes, self.user_limits, principal),
         )  # fmt: skip
 
     def pass_age_s(self) -> float | None:
@@ -138,6 +145,7 @@ def assemble(
     monitors: Monitors | None = None,
     costs: Costs | None = None,
     rules: Rules | None = None,
+    user_limits: UserLimits | None = None,
     closed: Sequence[str] = (),
     webhook_url: str | None = None,
     uids: range = DEFAULT_UIDS,
@@ -157,6 +165,7 @@ def assemble(
     service = Service(
         store, groups, nodes, clock, wake,
         secrets=secrets, bundle_exists=bundles.exists, stored=stored, inventory=inventory, folder_of=folder_of,
+        user_limits=user_limits,
         bundle_url=lambda sha256: bundle_url(sha256, places),
         bundle_files=bundles.list_files,
         choose_user=unix_users.choose_user,
@@ -222,6 +231,7 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
             store, cluster, cluster, clock, settings.storage, wake, leases, place, keys,
             sole=sole, ranks_may_outlive_ray=settings.ray_address is not None, monitors=monitors_of(cluster, settings),
             costs=Costs(store, clock, settings.prices, settings.currency), rules=settings.rules, uids=settings.uids,
+            user_limits=settings.user_limits,
             closed=[str(settings.state_dir), "/proc", "/dev"],
             webhook_url=settings.webhook_url.get_secret_value() if settings.webhook_url else None,
         )  # fmt: skip

@@ -39,6 +39,10 @@ class Principal:
     def token_id(self) -> str | None:
         return None if self.token is None else self.token.id
 
+    @property
+    def is_admin(self) -> bool:
+        return self.may(Permission.ADMINISTER)
+
     def reach(self, permission: Permission) -> frozenset[str] | None:
         """Return the projects in which the user has a permission; None: in all."""
         return reach(self.role, self.projects, permission)

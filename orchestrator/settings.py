@@ -26,6 +26,7 @@ from orchestrator.core.ledger.prices import Price
 from orchestrator.core.scheduling.contenders import Order, Rules
 from orchestrator.core.spec_sections import HOUR, NO_PASSWORD
 from orchestrator.core.spec_values import LabelName, LabelValue
+from orchestrator.core.user_limits import UserLimits
 from orchestrator.state_folder import KEY_FILE
 
 CONFIG_FILE = "config.toml"
@@ -88,6 +89,14 @@ class Settings(BaseSettings):
     @property
     def rules(self) -> Rules:
         return Rules(self.queue_order, self.min_run_s, self.max_wait_hours * HOUR)
+
+    user_connections: int = Field(UserLimits.connections, ge=1, description="the most open requests and streams of one user")
+    user_waiting_jobs: int = Field(UserLimits.waiting_jobs, ge=1, description="the most pending and suspended jobs of one user")
+    user_storage_gb: float = Field(UserLimits.storage_gb, gt=0, description="the most GB of uploads, code and checkpoints of one user")
+
+    @property
+    def user_limits(self) -> UserLimits:
+        return UserLimits(self.user_connections, self.user_waiting_jobs, self.user_storage_gb)
 
     tls_certificate: FilePath | None = Field(None, description="PEM file with the server's certificate and its chain; default: no TLS")
     tls_key: FilePath | None = Field(None, description="PEM file with the certificate's private key; default: it is in the same file")

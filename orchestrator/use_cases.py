@@ -25,6 +25,7 @@ from orchestrator.node_service import NodeService
 from orchestrator.notices.targets import Targets
 from orchestrator.people.ownership import Ownership
 from orchestrator.people.projects import Projects
+from orchestrator.people.storage_quota import StorageQuota
 from orchestrator.people.users import Users
 from orchestrator.ports import Clock
 from orchestrator.principal import Principal
@@ -66,6 +67,7 @@ class UseCases:
     audit: Callable[[Mapping[str, str], float | None, int, str | None], tuple[list[AuditEntry], str | None]]
     reports: Reports
     targets: Targets
+    storage_quota: StorageQuota
 
     @property
     def uploads(self) -> Uploads:

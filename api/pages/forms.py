@@ -3,27 +3,48 @@
 from __future__ import annotations
 
 import hmac
+import re
 from collections.abc import Mapping
 from typing import IO, Annotated
-from urllib.parse import parse_qsl
 
 from fastapi import Depends, Request
 from pydantic import ValidationError
 
-from api.server import body, sessions
+from api.server import body, sessions, threads
 from api.server.errors import ApiProblem
 from orchestrator.core.spec_errors import InvalidSpec, problems
 
 MAX_FIELDS = 200
+_ESCAPES = re.compile(rb"(?:%[0-9A-Fa-f]{2})++")
 FILE = "keepstep.file"  # key in the scope of a request
 
 
 async def fields_of(request: Request) -> dict[str, str]:
     """Return the fields of a URL-encoded form. Raises ApiProblem if it is too large, malformed or stalls."""
+    data = await body.bounded(request)
     try:
-        return dict(parse_qsl((await body.bounded(request)).decode(), keep_blank_values=True, max_num_fields=MAX_FIELDS))
+        return _parse_form(data) if len(data) < body.LARGE else await threads.BODIES.ask(_parse_form, data)
     except ValueError as error:
         raise ApiProblem(400, "refused", f"a form must be URL-encoded and have at most {MAX_FIELDS} fields") from error
+
+
+def _parse_form(data: bytearray) -> dict[str, str]:
+    if data.count(b"&") >= MAX_FIELDS:
+        raise ValueError("too many fields")
+    pairs = (field.partition("=") for field in data.decode().split("&") if field)
+    return {_unquote(name): _unquote(value) for name, _, value in pairs}
+
+
+def _unquote(text: str) -> str:
+    """Like ``unquote_plus``, which needs 160 bytes for each percent sign in Python 3.11."""
+    quoted = text.replace("+", " ").encode()
+    plain = bytearray()
+    end = 0
+    for found in _ESCAPES.finditer(quoted):
+        plain += quoted[end : found.start()]
+        plain += bytes.fromhex(found[0].replace(b"%", b"").decode())
+        end = found.end()
+    return (plain + quoted[end:]).decode(errors="replace")
 
 
 async def _parts_of(request: Request) -> dict[str, str]:

@@ -13,7 +13,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from typing import cast
 from urllib.parse import unquote, urlencode
@@ -23,6 +23,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from api.server import connections, credentials, errors, permissions, sessions, threads
+from api.server.request_limits import MAX_REFUSALS, ConnectionLimiter, RefusalCounter, too_many_refusals
 from keepstep.client.limits import REASON_HEADER
 from orchestrator.core.access import AuditEntry
 from orchestrator.errors import Forbidden, Unavailable
@@ -34,6 +35,7 @@ OPEN = frozenset({"/healthz", "/readyz", "/openapi.json", "/docs", connections.L
 ASSETS = ("/docs/", "/static/")  # contain only stylesheets, scripts and icons
 PAGES = re.compile(r"/$|/(jobs|curves|feed|usage|nodes|projects|admin|audit|submit|login|logout)(/|$)")
 PRINCIPAL = "keepstep.principal"  # key in the scope of an authenticated request
+STATUS = "keepstep.status"  # key in the scope of an audited request, once its answer begins
 LOGOUT = "/logout"
 READS = ("GET", "HEAD")
 CLOSE = {"Connection": "close"}  # a browser's next request would wait behind the body that we do not read
@@ -57,17 +59,30 @@ class Authentication:
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
+        self._connections = ConnectionLimiter()
+        self._refusals = RefusalCounter()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan" or scope["path"] in OPEN or scope["path"].startswith(ASSETS):
             await self._app(scope, receive, send)
             return
+        with ExitStack() as until_answered:
+            await self._answer(scope, receive, send, until_answered)
+
+    async def _answer(self, scope: Scope, receive: Receive, send: Send, until_answered: ExitStack) -> None:
         request, needs = Request(scope), permissions.needs(scope["method"], scope["path"])
         try:
             found = await _identify(request)
             if isinstance(found, Principal):
                 found = scope[PRINCIPAL] = replace(found, permission=needs.permission, facts={})
-                send = await _audited(request, found, needs, send) if needs.action else send
+                until_answered.enter_context(self._connections.admit(found, request.app.state.control.user_limits.connections))
+                until_answered.enter_context(threads.working_for(found))
+                refusals = self._refusals.count(found, needs.action)
+                if needs.action and refusals <= MAX_REFUSALS:  # so the last entry says that the limit was reached
+                    send = await _audited(request, found, needs, send)
+                    until_answered.callback(self._count_refusal, scope, needs.action)
+                if refusals >= MAX_REFUSALS:
+                    raise too_many_refusals(found)
                 if not (needs.is_listed or found.may(needs.permission)):
                     raise errors.ApiProblem(404, "no_such_route", "Not Found")
                 found.require()
@@ -78,8 +93,13 @@ class Authentication:
         if isinstance(found, Response):
             await found(scope, receive, send)
         else:
-            with connections.trusted(scope), _while_entitled(request, found):
+            with connections.trusted(scope, found.is_admin), _while_entitled(request, found):
                 await self._app(scope, receive, send)
+
+    def _count_refusal(self, scope: Scope, action: str) -> None:
+        """Count an audited request if it was refused, or if its client left before the answer."""
+        if STATUS not in scope or 400 <= scope[STATUS] < 500:
+            self._refusals.add(principal_of(scope), action)
 
 
 async def _identify(request: Request) -> Principal | Response:
@@ -135,6 +155,7 @@ async def _audited(request: Request, principal: Principal, needs: permissions.Ne
 
     async def with_outcome(message: Message) -> None:
         if message["type"] == "http.response.start":
+            request.scope[STATUS] = message["status"]
             try:
                 await _AUDIT.run(known.audit.finish, entry_id, message["status"], _facts(request, entry, principal))
             except Unavailable as error:

@@ -8,10 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-import re
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from itertools import islice
 from typing import Any, TypeVar
 
 from fastapi import Depends, Request
@@ -25,6 +23,7 @@ from api.server.errors import ApiProblem, invalid
 from keepstep.client.answers import FieldProblem
 from keepstep.client.duplicate_keys import TWICE, Pairs, doubled
 from keepstep.client.job_file import load_json
+from keepstep.client.json_limits import has_more_entries
 from keepstep.client.limits import MAX_PACKED
 from orchestrator.core import spec_errors
 from orchestrator.core.spec import JobSpec
@@ -32,8 +31,6 @@ from orchestrator.core.spec_values import SUBMITTED
 
 MAX_JSON = 1024 * 1024  # bytes
 MAX_ENTRIES = 5000  # in all lists and mappings of a body together; the largest valid job spec has half as many
-# Matches up to the next comma or opening bracket outside strings, without backtracking, so in linear time.
-ENTRY = re.compile(rb'(?:[^",\[{]++|"[^"\\]*+(?:\\.[^"\\]*+)*+(?:"|\\?\Z))*+(?:[,\[{]|\Z)', re.DOTALL)
 LARGE = 16 * 1024  # bytes; larger bodies are parsed in a thread
 STALLED_S, STALLED_BYTES = 30.0, 16 * 1024  # a client that sends fewer bytes in this time has stalled
 MULTIPART = "multipart/form-data"
@@ -58,7 +55,7 @@ async def parse_json(model: type[Model], body: bytes | bytearray) -> Model:
 
 
 def parsed(model: type[Model], body: bytes | bytearray) -> Model:
-    if next(islice(ENTRY.finditer(body), MAX_ENTRIES, None), None) is not None:  # before validation, which is slowest for invalid input
+    if has_more_entries(body, MAX_ENTRIES):  # before validation, which is slowest for invalid input
         message = f"has too many entries; a body may have {MAX_ENTRIES} in all its lists and mappings together"
         raise invalid([FieldProblem(field="", message=message)])
     try:

@@ -1,8 +1,8 @@
 """Limits the time, memory and file descriptors that client connections can use.
 
 uvicorn only closes connections that are idle after a response. It sets no limit for clients that send no request, send it byte by byte, or
-read nothing. Invariants: the server never waits for a client without a time limit; connections without the token are closed before those
-with it; file descriptors always remain for the server's own work.
+read nothing. Invariants: the server never waits for a client without a time limit; only idle connections and those without a token are
+closed to make room; file descriptors always remain for the server's own work.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ MOST = 1000
 AT_ONCE = 32  # new connections per event loop pass; with more, the first would be closed before their requests are read
 QUEUE = 2048  # connections that wait in the kernel
 TASK = "keepstep.task"  # key in the state of a request with the token: the task that answers it
+IS_ADMIN = "keepstep.is_admin"  # key in the same state
 
 
 def config(app: ASGIApp, **options: Any) -> uvicorn.Config:
@@ -49,9 +50,9 @@ def config(app: ASGIApp, **options: Any) -> uvicorn.Config:
 
 
 @contextmanager
-def trusted(scope: Scope) -> Iterator[None]:
+def trusted(scope: Scope, is_admin: bool) -> Iterator[None]:
     """Answer a request with a valid token. Cancel the work if its client disconnects."""
-    scope.setdefault("state", {})[TASK] = asyncio.current_task()
+    scope.setdefault("state", {}).update({TASK: asyncio.current_task(), IS_ADMIN: is_admin})
     with suppress(asyncio.CancelledError):  # uvicorn would log a failure
         yield
 
@@ -114,6 +115,14 @@ class Connection(H11Protocol):
         """Return whether the current request has a valid token."""
         return self.scope is not None and TASK in self.scope.get("state", {})
 
+    def _keeps_its_place(self) -> bool:
+        """Return whether a user's limit counts this connection, or an admin still needs it."""
+        if not self._has_token():
+            return False
+        state = self.scope["state"]
+        is_sending = self.transport.get_write_buffer_size() > 0
+        return not state[TASK].done() or (state[IS_ADMIN] and is_sending)
+
     def on_response_complete(self) -> None:
         super().on_response_complete()
         self._wait(REQUEST_S if self.conn.their_state in (h11.IDLE, h11.DONE) else LINGER_S)
@@ -123,10 +132,10 @@ class Connection(H11Protocol):
         self.transport.abort()
 
     def _make_room(self) -> None:
-        """Close the oldest tenth of the connections without the token. Closing only one each time would be too slow in a flood."""
-        strangers = [each for each in self.connections if isinstance(each, Connection) and not each._has_token()]
-        strangers.sort(key=lambda each: each._since)
-        for each in strangers[: len(strangers) // 10 + 1]:
+        """Close the oldest tenth of the idle and anonymous connections. Closing only one each time would be too slow in a flood."""
+        closable = [each for each in self.connections if isinstance(each, Connection) and not each._keeps_its_place()]
+        closable.sort(key=lambda each: each._since)
+        for each in closable[: len(closable) // 10 + 1]:
             each.give_way()
 
     def _wait(self, limit_s: float) -> None:

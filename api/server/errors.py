@@ -30,7 +30,7 @@ NAMED = 20  # bad fields in a sentence
 TITLES = {
     400: "Bad request", 401: "Not authenticated", 403: "Forbidden", 404: "Not found", 405: "Method not allowed", 408: "Request timeout",
     409: "Conflict", 413: "Content too large", 416: "Range not satisfiable", 422: "Invalid input",
-    500: "Internal error", 503: "Not available now",
+    429: "Too many requests", 500: "Internal error", 503: "Not available now",
 }  # fmt: skip
 CODE = "keepstep.refusal"  # in the scope of a refused request, for the audit log
 CODES = {401: "not_authenticated", 404: "no_such_route", 405: "method_not_allowed"}
@@ -60,10 +60,10 @@ def answer(
 
 
 def documented(*statuses: int) -> dict[int | str, dict[str, object]]:
-    """Return the ``responses`` of a route for OpenAPI. Adds 401, 403, 500 and 503, and 408 for routes with a large body (413)."""
+    """Return the ``responses`` of a route for OpenAPI. Adds 401, 403, 429, 500 and 503, and 408 for routes with a large body (413)."""
     return {
         status: {"description": TITLES[status], "content": {MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}}}
-        for status in sorted({401, 403, 500, 503, *statuses, *([408] if 413 in statuses else [])})
+        for status in sorted({401, 403, 429, 500, 503, *statuses, *([408] if 413 in statuses else [])})
     }
 
 

@@ -93,8 +93,13 @@ async def stage_code(upload: IO[bytes]) -> AsyncIterator[StagedBundle]:
 
 
 async def store_code(here: UseCases, code: StagedBundle) -> None:
-    """Store the bundle, and let its sender use it. Raises Unavailable."""
-    await threads.UPLOADS.within(STORE_S, partial(here.bundles.store, code.sha256, code.path))
+    """Store the bundle, and let its sender use it. Raises Refused ``storage_limit``, Unavailable."""
+
+    def store() -> None:
+        with here.storage_quota.storing(code.sha256, code.path.stat().st_size):
+            here.bundles.store(code.sha256, code.path)
+
+    await threads.UPLOADS.within(STORE_S, store)
     await threads.BUNDLES.ask(here.ownership.sent, code.sha256)
 
 

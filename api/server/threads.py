@@ -1,16 +1,17 @@
 """Thread pools that keep requests of one kind from delaying the others.
 
 Invariants: every caller gets an answer or an error in time; calls that hang block only their own pool; a call that cannot start in time
-never runs. Logs and metrics have one pool per storage, because jobs may choose their own storage.
+never runs; admins never wait for a thread that another user holds.
+Logs and metrics have one pool per storage, because jobs may choose their own storage.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from contextvars import copy_context
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
 from functools import partial, wraps
 from inspect import iscoroutinefunction
 from typing import Any, ParamSpec, TypeVar
@@ -21,12 +22,24 @@ from fastapi.routing import APIRoute
 
 from api.server.pagination import Page
 from orchestrator.errors import Unavailable
+from orchestrator.principal import Principal
 
 PAGE = 50  # default length of a list
 THREADS = 4  # per pool; more would compete with the event loop for the interpreter lock
 ANSWER_S = 20.0  # for a list or part of a file; the client gives up after 30 s
 P = ParamSpec("P")
 T = TypeVar("T")
+_FOR_ADMIN = ContextVar("for_admin", default=False)
+
+
+@contextmanager
+def working_for(principal: Principal) -> Iterator[None]:
+    """Let the block use the threads that each pool reserves for admins, if ``principal`` is one."""
+    before = _FOR_ADMIN.set(principal.is_admin)
+    try:
+        yield
+    finally:
+        _FOR_ADMIN.reset(before)
 
 
 class Threads:
@@ -36,7 +49,13 @@ class Threads:
     """
 
     def __init__(self, name: str, count: int = THREADS, what: str = "storage") -> None:
-        self._pool, self._what = ThreadPoolExecutor(count, f"keepstep-{name}"), what
+        self._shared = ThreadPoolExecutor(count, f"keepstep-{name}")
+        self._reserved = ThreadPoolExecutor(count, f"keepstep-{name}-admin")
+        self._what = what
+
+    @property
+    def _pool(self) -> ThreadPoolExecutor:
+        return self._reserved if _FOR_ADMIN.get() else self._shared
 
     async def ask(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
         """Run ``call`` in a thread. Raises Unavailable if it fails with an OSError or takes longer than ``ANSWER_S``."""

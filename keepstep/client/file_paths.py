@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 
 def is_plain_path(path: str) -> bool:
     """Return whether ``path`` is relative, stays below its folder on every system, and is valid UTF-8."""
     return not {"", ".", ".."} & set(path.split("/")) and not any(c in "\0\\" or "\ud800" <= c <= "\udfff" for c in path)
+
+
+def find_file_above(path: str, files: Container[str]) -> str | None:
+    """Return one of ``files`` that ``path`` needs as a folder."""
+    while path := path.rpartition("/")[0]:
+        if path in files:
+            return path
+    return None

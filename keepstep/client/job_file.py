@@ -10,8 +10,9 @@ import os
 import shlex
 import sys
 from collections.abc import Mapping
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -21,12 +22,14 @@ from keepstep.client.default_folder import needs_folder, refuse_written_secrets
 from keepstep.client.duplicate_keys import TWICE, Pairs, doubled
 from keepstep.client.errors import BadInput
 from keepstep.client.field_paths import ENTRIES, GOAL_REQUIRED, lacks_goal, split_field_name
+from keepstep.client.json_limits import has_more_entries
 from keepstep.client.packing import within_limits
 from keepstep.client.upload_survey import Survey, survey
-from keepstep.client.yaml_text import Loader, explain
+from keepstep.client.yaml_text import MAX_WRITTEN, Loader, explain
 from keepstep.launcher.translation import DEFAULT_CONFIG, parse_launch
 
 LARGEST = 1024 * 1024  # characters of a job file; the server accepts as many bytes
+MAX_DUPLICATES = 200  # to report; aliases can repeat one very often
 AS_WRITTEN = ("command", "env")  # their numbers become text, so that 0.10 and 007 stay what they are
 
 
@@ -182,10 +185,14 @@ def _text(path: Path) -> str:
 
 def _loaded(text: str) -> tuple[Any, list[str]]:
     """The spec, and the names in it that occur twice. JSON by its own rules: YAML would not join the halves of an escaped emoji."""
-    try:
-        return load_json(text), list(doubled(json.loads(text, object_pairs_hook=Pairs)))
-    except (ValueError, RecursionError):
-        return _with_text(yaml.load(text, Loader), yaml.load(text, _NumbersAsText)), list(doubled(yaml.load(text, _AsWritten)))
+    if not has_more_entries(text.encode(errors="replace"), MAX_WRITTEN):  # otherwise the YAML loader stops at that limit
+        with suppress(ValueError, RecursionError):
+            return load_json(text), _list_duplicates(json.loads(text, object_pairs_hook=Pairs))
+    return _with_text(yaml.load(text, Loader), yaml.load(text, _NumbersAsText)), _list_duplicates(yaml.load(text, _AsWritten))
+
+
+def _list_duplicates(written: Any) -> list[str]:
+    return list(islice(doubled(written), MAX_DUPLICATES))
 
 
 def load_json(text: str | bytes | bytearray) -> Any:

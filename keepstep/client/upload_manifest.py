@@ -9,9 +9,11 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from pathlib import PurePosixPath
+from typing import Any
+
+from keepstep.client.file_paths import find_file_above
 
 SCHEME = "upload://"
 UPLOAD_ID = r"[A-Za-z0-9][A-Za-z0-9_-]{0,39}-[0-9a-f]{16}"
@@ -19,6 +21,11 @@ CHECKSUM = r"[0-9a-f]{32}"
 MANIFEST, PARTS = "manifest.json", "parts"  # in the folder of an upload
 PART_BYTES = 8 << 20
 MAX_MANIFEST = 128 << 20  # bytes; enough for a million files or 20 TiB
+MAX_PATH = 4096  # characters; Linux allows as many bytes
+_STRING = r'"(?:[^"\\]++|\\.)*+"'
+_SIZE = r"[0-9]{1,19}"
+_BATCH = 1000  # entries that are parsed at a time
+_SHAPE = f"must be an object with files of whole sizes, parts with checksums of 32 hex digits, and part_bytes from 1 to {PART_BYTES}"
 
 Span = tuple[str, int, int]  # path, offset, length
 
@@ -34,14 +41,9 @@ class Manifest:
     @classmethod
     def parse(cls, data: bytes) -> Manifest:
         """Raises ValueError."""
-        try:
-            found = cls(**json.loads(data))
-            numbers = all(type(size) is int and size >= 0 for size in (found.part_bytes, *found.files.values()))
-            names = isinstance(found.parts, list) and all(re.fullmatch(CHECKSUM, part) for part in found.parts)
-        except (TypeError, AttributeError, RecursionError):
-            raise ValueError("must be an object with files, part_bytes and parts") from None
-        if not (numbers and names and found.files and 0 < found.part_bytes <= PART_BYTES):
-            raise ValueError(f"needs files with whole sizes, checksums of 32 hex digits, and part_bytes from 1 to {PART_BYTES}")
+        found = cls(**_ManifestReader(data).read_fields())
+        if not (found.files and 0 < found.part_bytes <= PART_BYTES):
+            raise ValueError(_SHAPE)
         if len(found.parts) != (count := -(-found.size // found.part_bytes)):
             raise ValueError(f"has {len(found.parts)} parts, but its files fill {count}")
         check_paths(found.files)
@@ -55,15 +57,71 @@ class Manifest:
         return json.dumps(vars(self), separators=(",", ":")).encode()
 
 
-def check_paths(paths: Iterable[str]) -> None:
-    """Raise ValueError unless all paths can be files in one folder."""
-    files = set(paths)
+class _ManifestReader:
+    """Parses only JSON in the shape of a manifest, piece by piece. Methods raise ValueError.
+
+    ``json.loads`` would build any objects, at up to 50 times the size of their text, and block all other threads meanwhile."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._offset = 0
+
+    def read_fields(self) -> dict[str, Any]:
+        readers = {"files": self._read_files, "part_bytes": lambda: int(self._expect(_SIZE)), "parts": self._read_parts}
+        fields: dict[str, Any] = {}
+        while readers:
+            self._expect("," if fields else r"\{")
+            name = json.loads(self._expect(_STRING))
+            self._expect(":")
+            if name not in readers:
+                raise ValueError(_SHAPE)
+            fields[name] = readers.pop(name)()
+        self._expect(r"\}\s*+\Z")
+        return fields
+
+    def _read_files(self) -> dict[str, int]:
+        files: dict[str, int] = {}
+        for batch in self._read_batches("{", rf"{_STRING}\s*+:\s*+{_SIZE}", "}"):
+            files.update(batch)
+        return files
+
+    def _read_parts(self) -> list[str]:
+        return [part for batch in self._read_batches("[", f'"{CHECKSUM}"', "]") for part in batch]
+
+    def _read_batches(self, opening: str, entry: str, closing: str) -> Iterator[Any]:
+        self._expect(re.escape(opening))
+        if self._accept(re.escape(closing)):
+            return
+        while True:
+            entries = self._expect(rf"{entry}(?:\s*+,\s*+{entry}){{0,{_BATCH}}}")
+            yield json.loads(opening.encode() + entries + closing.encode())
+            if not self._accept(","):
+                break
+        self._expect(re.escape(closing))
+
+    def _accept(self, pattern: str) -> bytes | None:
+        found = re.compile(rf"\s*+({pattern})".encode()).match(self._data, self._offset)
+        if found is None:
+            return None
+        self._offset = found.end()
+        return found[1]
+
+    def _expect(self, pattern: str) -> bytes:
+        text = self._accept(pattern)
+        if text is None:
+            raise ValueError(_SHAPE)
+        return text
+
+
+def check_paths(files: Mapping[str, object]) -> None:
+    """Raise ValueError unless all keys can be the paths of files in one folder."""
     for path in files:
+        if len(path) > MAX_PATH:
+            raise ValueError(f"the path of the file {path[:60]!r}... has more than {MAX_PATH} characters; shorten it")
         if any(name in ("", ".", "..") or "\0" in name for name in path.split("/")):
             raise ValueError(f"{path!r} cannot be the name of a file in a folder")
-    for folder in {path.rpartition("/")[0] for path in files}:
-        if both := files.intersection(map(str, (PurePosixPath(folder), *PurePosixPath(folder).parents))):
-            raise ValueError(f"{min(both)!r} is both a file and a folder")
+        if (folder := find_file_above(path, files)) is not None:
+            raise ValueError(f"{folder!r} is both a file and a folder")
 
 
 def cut(files: dict[str, int], part_bytes: int) -> Iterator[list[Span]]:

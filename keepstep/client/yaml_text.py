@@ -13,6 +13,7 @@ LEVELS, VALUES = 50, 100_000
 TOO_MUCH = f"more than {LEVELS} levels or {VALUES} values, counting all that an alias (*) stands for; a job spec needs far fewer"
 MAX_WRITTEN = 11_000  # names and values in the text, which are slow to parse; the server accepts 5,000 pairs
 LONGEST_NUMBER = 300  # characters
+LONGEST_TAG = 100  # characters; %TAG copies its prefix into every node that uses it
 TAGS = {f"tag:yaml.org,2002:{name}" for name in ("null", "bool", "int", "float", "str", "seq", "map")}
 
 
@@ -37,6 +38,8 @@ class Loader(yaml.SafeLoader):
         if self._written > MAX_WRITTEN:
             problem = f"more than {MAX_WRITTEN} names and values; put long lists into a file of the code"
             raise NotAccepted(problem=problem, problem_mark=event.start_mark)
+        if len(getattr(event, "tag", None) or "") > LONGEST_TAG:
+            raise NotAccepted(problem="unknown tag (!); put text that starts with ! into quotes", problem_mark=event.start_mark)
         self._level += 1
         node = super().compose_node(parent, index) if self._level <= LEVELS else None
         self._level -= 1

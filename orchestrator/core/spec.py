@@ -21,6 +21,7 @@ from orchestrator.core.spec_runtime import Runtime
 from orchestrator.core.spec_sections import Checkpoint, Hidden, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
 from orchestrator.core.spec_sets import After, Study, Sweep
 from orchestrator.core.spec_values import (
+    MAX_TEXT_BYTES,
     NAME_RULE,
     STORED,
     Command,
@@ -36,7 +37,6 @@ from orchestrator.core.spec_values import (
 from workers.contract.names import JOB
 
 JOB_ID = re.compile(JOB)
-MAX_TEXT_BYTES = 128 * 1024  # of a command or an environment: Linux's limit for one argument
 MAX_SECRETS_BYTES = 16 * 1024  # so that they always fit into the message that starts a rank
 STRATEGIES = [strategy for row in BASES.values() for strategy in row.strategies]
 if TYPE_CHECKING:

@@ -15,6 +15,7 @@ from orchestrator.core.spec_sets import After
 from orchestrator.core.spec_values import is_env_name
 
 MAX_PROBLEMS = 100  # problems to report
+MAX_COMPARED = 100  # characters of an unknown field's name; comparing needs 40 bytes for each
 WHAT: dict[str, str] = {  # by pydantic's error type; the field's description adds the limit
     "missing": "is required",
     "int_type": "must be a whole number (no quotes, no fraction, not true or false)",
@@ -118,7 +119,7 @@ def _message(item: Any, info: FieldInfo | None, section: type[BaseModel]) -> str
 
 def _describe_unknown_field(name: str, section: type[BaseModel]) -> str:
     known = list(public_fields(section))
-    similar = get_close_matches(name.lower(), known, n=1, cutoff=0.75)
+    similar = get_close_matches(name[:MAX_COMPARED].lower(), known, n=1, cutoff=0.75)
     similar = similar or _find_longer_names(name.lower(), section)
     if similar:
         return f"unknown field; did you mean `{similar[0]}`?"

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 import re
 from contextlib import suppress
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
-from pydantic import BeforeValidator, Field, JsonValue, field_validator, model_validator
+from pydantic import BeforeValidator, Field, field_validator, model_validator
 
 from orchestrator.core.spec_sections import MAX_NODES, Section
 from orchestrator.core.spec_values import EnvName, refuse
@@ -105,6 +105,10 @@ class Sweep(Section):
     def size(self) -> int:
         return self.count or self.combinations or 0
 
+    @property
+    def parallel(self) -> int:
+        return min(self.size, self.max_parallel)
+
     @model_validator(mode="after")
     def _has_a_size(self) -> Sweep:
         if not self.size:
@@ -136,7 +140,8 @@ class Study(Section):
     batch: Literal["fixed", "grows"] | None = Field(
         default=None, description="Whether the global batch is fixed, or for scaling grows with the nodes; null: KeepStep finds out."
     )
-    others: tuple[dict[str, JsonValue], ...] = Field(
+    # Admission validates these. With JsonValue, each error would copy all names above it.
+    others: tuple[dict[str, Any], ...] = Field(
         default=(), strict=False, max_length=7, description="For compare: 1 to 7 more job specs. They get the secrets of this one."
     )
     until: float | None = Field(default=None, description="For compare: the value of `metric` to reach, any number; null: only speed.")

@@ -16,6 +16,7 @@ from keepstep.protocol.rank_config import ARRAY_VARIABLE, BACKGROUND_VARIABLE
 # Validation contexts: a submitted spec must have values for its secrets; a stored one may be older than some rules.
 SUBMITTED, STORED = {"submitted": True}, {"stored": True}
 
+MAX_TEXT_BYTES = 128 * 1024  # of a command or an environment: Linux's limit for one argument
 NO_VALUE = "has no value; give one, or use `keepstep submit`, which takes it from your environment"
 
 RESERVED_ENV = frozenset({
@@ -75,6 +76,8 @@ EnvValue = Annotated[str, BeforeValidator(_given, json_schema_input_type=str | f
 
 
 def _split(value: object) -> object:
+    if isinstance(value, str) and len(value) > MAX_TEXT_BYTES:  # splitting a long word takes quadratic time
+        raise refuse(f"has {len(value)} characters; at most {MAX_TEXT_BYTES} bytes are possible, put long text into a file")
     try:
         return words(value) if isinstance(value, str) else list(map(_number_as_text, value)) if isinstance(value, list | tuple) else value
     except ValueError as error:

@@ -42,6 +42,7 @@ from orchestrator.core.spec_defaults import apply_defaults, open_fields, reopen_
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.studies.trials import study_name
+from orchestrator.core.user_limits import UserLimits
 from orchestrator.core.verbs import REFUSALS, Effect, Verb, effect
 from orchestrator.errors import Conflict, Forbidden, Gone, KeyReused, Locked, NotFound, Refused, Unavailable
 from orchestrator.jobs.admission import admit
@@ -88,6 +89,7 @@ class Service(OnBehalf):
         references: DataReferences,
         bundle_files: Callable[[str], list[str] | None] = lambda sha256: None,
         costs: Costs | None = None,
+        user_limits: UserLimits | None = None,
         rules: Rules | None = None,
         closed: Sequence[str] = (),
         new_id: Callable[[], str] | None = None,
@@ -103,6 +105,7 @@ class Service(OnBehalf):
         self._references = references
         self._new_id = new_id or new_job_id
         self._choose_user = choose_user
+        self.user_limits = user_limits or UserLimits()
         self._planning = threading.Lock()
         self._known_nodes, self._costs = KnownNodes(store, clock), costs or Costs(store, clock)
 
@@ -231,8 +234,9 @@ class Service(OnBehalf):
         if job.parent is not None:
             self._choose_user(job)  # now, because the parent shows who wrote the code, and it may be deleted soon
         unfit = self._known_nodes.never_fit(job.spec.resources)
+        limits = None if self.principal.is_admin else self.user_limits
         try:
-            saved, created = self._store.add_job(job, event, key, asked, sealed, by_path)
+            saved, created = self._store.add_job(job, event, key, asked, sealed, by_path, limits)
             self.principal.require(saved.project)  # the user may have left it since the key's first use
             same = created or self._secrets.same(saved.id, sealed)
         except Locked as error:

@@ -13,10 +13,11 @@ from orchestrator.core.cost_limits import CostLimit
 from orchestrator.core.model import Chain, Job
 from orchestrator.core.references import explain_unknown_job
 from orchestrator.core.sets.state import SetState
-from orchestrator.core.sets.values import extremes, with_values
+from orchestrator.core.sets.values import expanded_bytes, extremes, with_values
 from orchestrator.core.spec import JobSpec, dump, without_values
 from orchestrator.core.spec_errors import FieldError, InvalidSpec, problems
-from orchestrator.core.spec_values import SUBMITTED
+from orchestrator.core.spec_sets import Sweep
+from orchestrator.core.spec_values import MAX_TEXT_BYTES, SUBMITTED
 from orchestrator.core.states import JobState
 from orchestrator.core.studies.compare import require_length
 from orchestrator.core.studies.rule import planned
@@ -24,6 +25,7 @@ from orchestrator.jobs.known_nodes import KnownNodes
 
 NOT_IN_OTHERS = ("sweep", "study", "trial", "after", "start_from")
 CODE = ("command", "env", "bundle", "inputs", "runtime")
+MAX_MEMBERS_BYTES = 16 * 1024**2  # of the specs of a sweep's active members, which the control loop holds in memory
 
 
 def with_parents(spec: JobSpec, queries: JobQueries) -> JobSpec:
@@ -41,8 +43,8 @@ def with_parents(spec: JobSpec, queries: JobQueries) -> JobSpec:
 
 def with_members_checked(spec: JobSpec, admitted: Callable[[JobSpec], JobSpec], nodes: KnownNodes) -> JobSpec:
     """Refuse a set whose members would be refused, or whose trials no node can run. Raises InvalidSpec."""
-    for own in extremes(spec.sweep) if spec.sweep else ():
-        _validated(dump(with_values(without_values(spec)[0], spec.name, own)) | {"secrets": {}}, "")
+    if spec.sweep:
+        _check_members(without_values(spec)[0], spec.sweep)
     if (study := spec.study) is None:
         return spec
     others = tuple(dump(_other(other, spec, f"study.others.{number}.", admitted)) for number, other in enumerate(study.others))
@@ -55,6 +57,21 @@ def with_members_checked(spec: JobSpec, admitted: Callable[[JobSpec], JobSpec], 
         if study.nodes and (unfit := nodes.never_fit(trial.resources)) is not None:
             raise InvalidSpec(FieldError("study.nodes", f"a trial {unfit.message}; leave that size out"))
     return spec
+
+
+def _check_members(spec: JobSpec, sweep: Sweep) -> None:
+    _, longest = extremes(sweep, lambda value: len(value.encode()))
+    size = expanded_bytes(spec.command, longest)
+    if size > MAX_TEXT_BYTES:
+        text = f"has {size} bytes with the sweep's longest values; at most {MAX_TEXT_BYTES} are possible, put long text into a file"
+        raise InvalidSpec(FieldError("command", text))
+    for own in (*extremes(sweep), longest):
+        member = _validated(dump(with_values(spec, spec.name, own)) | {"secrets": {}}, "")
+        member_bytes = len(member.model_dump_json().encode())
+        most = MAX_MEMBERS_BYTES // member_bytes
+        if sweep.parallel > most:
+            text = f"can be at most {most}, because the spec of a member has {member_bytes} bytes; lower it, or put long text into a file"
+            raise InvalidSpec(FieldError("sweep.max_parallel", text))
 
 
 def _other(given: Mapping[str, object], study: JobSpec, prefix: str, admitted: Callable[[JobSpec], JobSpec]) -> JobSpec:
@@ -83,6 +100,8 @@ def equipped(job: Job, original: Job | None) -> Job:
         state = SetState(spec.sweep.size if spec.sweep else len(planned(spec)))
     if original and original.set_state and _same_members(spec, original):
         state = replace(original.set_state, counts={}, ending=None)
+    if state and spec.sweep:
+        state = replace(state, parallel=spec.sweep.parallel)
     limit = None if spec.max_cost is None or spec.study else CostLimit(spec.max_cost)  # in a study, it is that of the full run
     if (
         original and not (original.spec.study or spec.study) and spec.max_cost == original.spec.max_cost

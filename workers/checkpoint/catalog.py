@@ -42,12 +42,14 @@ from keepstep.snapshot.format import (
 from keepstep.snapshot.room import MARGIN, free_bytes
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.frozen_files import FrozenFiles, frozen_url, remove_unneeded
-from workers.checkpoint.imported import CheckpointFolder, open_checkpoint
+from workers.checkpoint.imported import CheckpointFolder, is_in_bundle, open_checkpoint
 from workers.checkpoint.owner import read_owner
 from workers.checkpoint.staged import share_of, size_of_share, write_staged
 from workers.checkpoint.storage import CHUNK, LocalFolder, open_folder, read_small
 from workers.contract.agent_messages import CheckpointProblem, Unfit
 from workers.contract.messages import CheckpointRecord
+
+LARGEST_BUNDLED_MANIFEST = 768 << 10  # bytes; a zip can shrink one a thousand times, and parsing can need 50 times its size
 
 
 class NoRoom(StateError):
@@ -111,11 +113,21 @@ def imported(url: str, step: int) -> CheckpointRef:
 def inspect(url: str, world_size: int | None) -> int:
     """Return the step of any checkpoint, if its files are complete and ``world_size`` ranks can use it. Raises StateError, OSError."""
     folder = open_checkpoint(url)
+    if is_in_bundle(url):
+        _check_bundled_manifest(folder)
     manifest = parse_manifest(read_small(folder, MANIFEST, LARGEST_MANIFEST))
     for file in manifest.files:
         _open_whole(folder, file).close()
     check_ranks(manifest, world_size or manifest.world_size)
     return manifest.step
+
+
+def _check_bundled_manifest(folder: CheckpointFolder) -> None:
+    with folder.open(MANIFEST) as file:
+        size = file.seek(0, os.SEEK_END)
+    if size > LARGEST_BUNDLED_MANIFEST:
+        limit = f"inside working_dir, it may have {LARGEST_BUNDLED_MANIFEST}"
+        raise StateError(f"its manifest has {size} bytes, and {limit}. Put the checkpoint on shared storage, and name that path")
 
 
 def ever_committed(storage_url: str) -> bool:

@@ -80,7 +80,7 @@ def _set_page(request: Request, here: UseCases, job: Job, sort: int | None, desc
     return _page(
         request, "report/page.html", job=job, **reports.values(report), sort=sort, descending=descending,
         members=reports.sorted_members(report, sort, descending) if is_sweep else [],
-        trials=[] if is_sweep else here.queries.jobs(None, {}, MEMBERS, None, member_of=job.id)[0][::-1],
+        trials=[] if is_sweep else _list_trials(here, job),
         warnings=job_warnings.distinct(_warnings(here, job)), events=here.queries.events(job.id, FEW + 1, None, newest_first=True)[0],
     )  # fmt: skip
 
@@ -210,3 +210,12 @@ def _views(
 
 def _list(request: Request, here: UseCases, job: Job, kind: str, rows: Sequence[object], following: str | None, **more: Any) -> Response:
     return _page(request, "job/list.html", job=job, kind=kind, rows=rows, following=following, currency=here.costs.currency, **more)
+
+
+def _list_trials(here: UseCases, study: Job) -> list[Job]:
+    """Return the newest trials, oldest first. Large specs need several pages."""
+    trials, cursor = here.queries.jobs(None, {}, MEMBERS, None, member_of=study.id)
+    while cursor and len(trials) < MEMBERS:
+        more, cursor = here.queries.jobs(None, {}, MEMBERS - len(trials), cursor, member_of=study.id)
+        trials += more
+    return trials[::-1]

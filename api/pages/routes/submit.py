@@ -42,9 +42,9 @@ class Draft(BaseModel):
 
     stage: Literal["edit", "review", "start"] = "review"
     spec: str = ""
-    bundle: str = ""
+    bundle: str = Field(default="", max_length=64, description="A SHA-256, 64 hex digits.")
     code_of: str = Field(default="", max_length=200, description="A job's id or name, at most 200 characters.")
-    step: str = ""
+    step: str = Field(default="", max_length=200, description="A number, at most 200 characters.")
     key: uuid.UUID = Field(default_factory=uuid.uuid4)
 
     def start_step(self) -> int | None:

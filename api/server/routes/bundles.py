@@ -16,6 +16,7 @@ from api.server.body import STALLED_BYTES, STALLED_S, chunks_of
 from api.server.context import ServerContext
 from api.server.errors import ApiProblem, documented
 from keepstep.client.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
+from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/bundles", tags=["bundles"], route_class=threads.Route)
 Sha = Annotated[str, Path(pattern=r"^[0-9a-f]{64}$", description="sha256 of the zip file, 64 lowercase hex digits.")]
@@ -31,7 +32,7 @@ class BundleOut(BaseModel):
 
 
 @router.put(
-    "/{sha256}", summary="Upload a code bundle", responses=documented(408, 413, 422),
+    "/{sha256}", summary="Upload a code bundle", responses=documented(408, 409, 413, 422),
     description=f"Upload your training code as a zip file, then submit a job with its sha256 as `bundle`. The zip may contain only regular "
     f"files with relative paths. Limits: {LIMITS}. Idempotent. Returns 408 if fewer than {STALLED_BYTES} bytes arrive within "
     f"{STALLED_S:g} s.",
@@ -41,9 +42,14 @@ async def put(here: ServerContext, request: Request, sha256: Sha) -> BundleOut:
     with tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
         await _receive(request, file)
         await asyncio.to_thread(file.flush)
-        await threads.UPLOADS.within(STORE_S, partial(here.bundles.put, sha256, pathlib.Path(file.name)))
+        await threads.UPLOADS.within(STORE_S, partial(_store, here, sha256, pathlib.Path(file.name)))
     await threads.BUNDLES.ask(here.ownership.sent, sha256)
     return BundleOut(bundle=sha256)
+
+
+def _store(here: UseCases, sha256: str, file: pathlib.Path) -> None:
+    with here.storage_quota.storing(sha256, file.stat().st_size):
+        here.bundles.put(sha256, file)
 
 
 async def _receive(request: Request, file: IO[bytes]) -> None:

@@ -50,7 +50,7 @@ class PartOut(BaseModel):
 )  # fmt: skip
 async def announce_upload(here: ServerContext, request: Request, upload_id: UploadId) -> answers.UploadProgress:
     sender = await _STORAGE.ask(here.ownership.unproven_sender, upload_id)
-    upload, missing = await _STORAGE.within(STORE_S, partial(here.uploads.announce, upload_id, await _body(request, MAX_MANIFEST), sender))
+    upload, missing = await _STORAGE.within(STORE_S, partial(_announce, here, upload_id, await _body(request, MAX_MANIFEST), sender))
     await _STORAGE.ask(here.ownership.began if missing else here.ownership.sent, upload_id)
     if upload.complete:
         await _STORAGE.ask(here.service.references.reopen_upload, upload_id)
@@ -64,7 +64,7 @@ async def put_part(here: ServerContext, request: Request, upload_id: UploadId, c
     """Stores the body if it has this checksum. Idempotent."""
     await _PARTS.ask(_require_own, here, upload_id)
     sender = await _PARTS.ask(here.ownership.unproven_sender, upload_id)
-    await _PARTS.within(STORE_S, partial(here.uploads.put_part, upload_id, checksum, await _body(request, PART_BYTES), sender))
+    await _PARTS.within(STORE_S, partial(_store_part, here, upload_id, checksum, await _body(request, PART_BYTES), sender))
     return PartOut(checksum=checksum)
 
 
@@ -85,6 +85,17 @@ async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
     await _STORAGE.run(here.service.references.begin_upload_deletion, upload_id)
     await _STORAGE.within(STORE_S, partial(here.uploads.remove, upload_id))
     await _STORAGE.ask(here.ownership.forget, upload_id)
+
+
+def _announce(here: UseCases, upload_id: str, manifest: bytes, sender: str | None) -> tuple[Upload, list[str]]:
+    progress = here.uploads.announce(upload_id, manifest, sender, partial(here.storage_quota.require_room, upload_id))
+    here.storage_quota.record_manifest(upload_id, len(manifest), here.uploads.count_stored_bytes(upload_id))
+    return progress
+
+
+def _store_part(here: UseCases, upload_id: str, checksum: str, data: bytes, sender: str | None) -> None:
+    with here.storage_quota.adding(upload_id, len(data)):
+        here.uploads.put_part(upload_id, checksum, data, sender)
 
 
 def _require_own(here: UseCases, upload_id: str) -> None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import accumulate
 from typing import Any, NamedTuple
 
-from sqlalchemy import Column, ColumnElement, Connection, Row, and_, false, literal, or_, select, true, tuple_
+from sqlalchemy import Column, ColumnElement, Connection, Row, and_, false, func, literal, or_, select, true, tuple_
 
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.pages import readable
@@ -13,6 +14,9 @@ from orchestrator.adapters.db.rows import clean
 from orchestrator.adapters.db.tables import JOBS, LABELS
 from orchestrator.core.model import Job
 from orchestrator.core.states import ACTIVE, JobState
+
+PAGE_CHARACTERS = 3_000_000  # of the specs on one page; an answer needs up to 10 bytes for each
+_KEYS = select(JOBS.c.id, JOBS.c.created_at, JOBS.c.ended_at, func.length(JOBS.c.spec).label("spec_length"))
 
 
 class _Section(NamedTuple):
@@ -50,20 +54,27 @@ def matching(
 def page_of_jobs(
     connection: Connection, conditions: Sequence[ColumnElement[bool]], limit: int, after: str | None, active_first: bool
 ) -> tuple[list[Job], str | None]:
-    """Return a page and the next cursor. Raises BadCursor."""
+    """Return a page and the next cursor. Very large specs make the page shorter. Raises BadCursor."""
     kind, sections = ("jobs with active ones first", _ACTIVE_FIRST) if active_first else ("jobs", _NEWEST_FIRST)
     first, *last = (0,) if after is None else cursors.decode(kind, after, (int, float, str))
-    found: list[tuple[int, Row[Any]]] = []
+    found: list[tuple[int, Row[Any, Any, Any, Any]]] = []
     for number, (jobs, time, oldest_first) in enumerate(sections):
         if number < int(first) or len(found) > limit:
             continue
-        query = select(JOBS).where(jobs, *conditions).order_by(*(c if oldest_first else c.desc() for c in (time, JOBS.c.id)))
+        query = _KEYS.where(jobs, *conditions).order_by(*(c if oldest_first else c.desc() for c in (time, JOBS.c.id)))
         if last and number == first:
             key, border = tuple_(time, JOBS.c.id), tuple_(*map(literal, last))
             query = query.where(key > border if oldest_first else key < border)
         found += [(number, columns) for columns in connection.execute(query.limit(limit + 1 - len(found))).all()]
+    totals = accumulate(columns.spec_length for _, columns in found[:limit])
+    limit = max(1, sum(total <= PAGE_CHARACTERS for total in totals))
     following = None
     if len(found) > limit:
         number, columns = found[limit - 1]
         following = cursors.encode(kind, (number, getattr(columns, sections[number].time.name), columns.id))
-    return readable(Job, JOBS, [columns for _, columns in found[:limit]]), following
+    return _load_jobs(connection, [columns.id for _, columns in found[:limit]]), following
+
+
+def _load_jobs(connection: Connection, ids: list[str]) -> list[Job]:
+    rows = {columns.id: columns for columns in connection.execute(select(JOBS).where(JOBS.c.id.in_(ids)))}
+    return readable(Job, JOBS, [rows[job_id] for job_id in ids if job_id in rows])

@@ -12,7 +12,7 @@ from orchestrator.adapters.db.pages import named
 from orchestrator.adapters.db.revocation import forget_expired, lock_creator, revoke_beyond_role, revoke_tokens
 from orchestrator.adapters.db.rows import clean, fields, row
 from orchestrator.adapters.db.statements import insert_new
-from orchestrator.adapters.db.tables import OWNERS, PROJECTS, TOKENS, USERS
+from orchestrator.adapters.db.tables import OWNERS, PROJECTS, STORED_ITEMS, TOKENS, USERS
 from orchestrator.core.access import ALL_PROJECTS, Permission, Token, User, UserRole
 from orchestrator.core.projects import Project
 
@@ -57,6 +57,7 @@ class SqlPeople:
         """Remove a user with all tokens. A later user of that name does not inherit their uploads."""
         with writing(self._engine) as connection:
             connection.execute(delete(OWNERS).where(OWNERS.c.owner.in_([f"user:{name}", f"sender:{name}"])))
+            connection.execute(delete(STORED_ITEMS).where(STORED_ITEMS.c.user == name))
             ended = revoke_tokens(connection, TOKENS.c.user == name)
             connection.execute(delete(USERS).where(USERS.c.name == name))
         return ended

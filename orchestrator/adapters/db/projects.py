@@ -18,7 +18,7 @@ from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.pages import named
 from orchestrator.adapters.db.rows import fields, row
 from orchestrator.adapters.db.statements import insert_new
-from orchestrator.adapters.db.tables import ATTEMPTS, EVENTS, JOBS, META, OWNERS, PROJECTS, TARGETS
+from orchestrator.adapters.db.tables import ATTEMPTS, EVENTS, JOBS, META, OWNERS, PROJECTS, STORED_ITEMS, TARGETS
 from orchestrator.core.projects import DEFAULT_PROJECT, Project
 from orchestrator.core.states import AttemptState, JobState
 
@@ -108,6 +108,7 @@ class SqlProjects:
         if items:
             with writing(self._engine) as connection:
                 connection.execute(delete(OWNERS).where(OWNERS.c.item.in_(items)))
+                connection.execute(delete(STORED_ITEMS).where(STORED_ITEMS.c.item.in_(items)))
 
     def _rows(self, query: Any) -> list[Any]:
         with reading(self._engine) as connection:

@@ -43,12 +43,14 @@ from orchestrator.adapters.db.statements import (
     upsert,
 )
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, IDEMPOTENCY_KEYS, INCIDENTS, JOBS, META, SECRETS
+from orchestrator.adapters.db.user_usage import SqlStoredBytes, enforce_user_limits
 from orchestrator.adapters.db.write_probe import WriteProbe
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Attempt, Event, Job
 from orchestrator.core.notices import about_job, preemptions
 from orchestrator.core.references import DataReference, DependentJob, list_named_references
 from orchestrator.core.states import AttemptState, Desired, JobState
+from orchestrator.core.user_limits import UserLimits
 from orchestrator.errors import KeyReused, Refused, Unreadable
 from orchestrator.principal import SERVER, Principal
 from workers.contract.messages import CheckpointCheck, CheckpointRecord
@@ -102,6 +104,7 @@ class SqlStore(JobQueries):
         super().__init__(engine, SERVER)
         self._write_probe, self.capacity = WriteProbe(engine), SqlCapacity(engine)
         self.nodes, self.outbox, self.ledger = SqlNodes(engine), SqlOutbox(engine), SqlLedger(engine)
+        self.stored_bytes = SqlStoredBytes(engine)
         self.sets, self.limits = SqlSets(engine), SqlCostLimits(engine)
         self.references = SqlReferences(engine)
         self.people, self.projects, self.audit = SqlPeople(engine), SqlProjects(engine), SqlAudit(engine)
@@ -124,15 +127,18 @@ class SqlStore(JobQueries):
         body_hash: str,
         sealed: str | None = None,
         by_path: Collection[DataReference] = (),
+        limits: UserLimits | None = None,
     ) -> tuple[Job, bool]:
         """Insert the job and return (job, True). Return (existing job, False) if the key already made one or the same retry is still
-        active. ``by_path``: the references of its paths. Raises KeyReused, and the errors of ``lock_sources``."""
+        active. ``by_path``: the references of its paths. Raises KeyReused, and like ``lock_sources`` and ``enforce_user_limits``."""
         references = {*list_named_references(job.spec, job.origin), *by_path}
         with writing(self._engine) as connection:
             lock_sources(connection, references, job.parent)
             active = _active_retry(connection, job)
             if (existing := self._by_key(connection, active or job, idempotency_key, body_hash) or active) is not None:
                 return existing, False
+            if limits is not None:
+                enforce_user_limits(connection, job, limits)
             insert_job(connection, job, event, sealed, references)
             if job.set_state is not None and job.set_state.started:
                 take_over_members(connection, job)

@@ -124,6 +124,7 @@ JOBS = Table(
     Index(None, "member_of", "ended_at", "id"),
     Index(None, "member_of", "created_at", "id"),
     Index(None, "project", "state"),
+    Index(None, "user", "state"),
     Index(None, "parent"),
     Index(None, "state", "created_at", "id", "name"),  # with the name, a search reads only the index
     Index(None, "ended_at", "id"),
@@ -488,6 +489,11 @@ TOKENS = Table(
 
 # Who may use a bundle or an upload.
 OWNERS = Table("owners", METADATA, Column("item", Text, primary_key=True), Column("owner", Text, primary_key=True))
+
+# The bundles and uploads that count against each user's limit.
+STORED_ITEMS = Table(
+    "stored_items", METADATA, Column("user", Text, primary_key=True), Column("item", Text, primary_key=True), _number("bytes")
+)
 
 AUDIT = Table(
     "audit",

@@ -95,6 +95,7 @@ def _convert_tar(upload: IO[bytes], target: IO[bytes]) -> None:
 
 def _copy_entries(reader: _MeteredReader, target: IO[bytes]) -> None:
     total_bytes = 0
+    directory_bytes = 0
     # tarfile takes a damaged header for the end. Without reading ahead, it leaves the rest for our caller to notice.
     with (
         tarfile.open(fileobj=cast(IO[bytes], reader), mode="r|", bufsize=tarfile.BLOCKSIZE, encoding="utf-8") as tar,
@@ -109,6 +110,8 @@ def _copy_entries(reader: _MeteredReader, target: IO[bytes]) -> None:
                 raise BadBundle(f"has more than {MAX_ENTRIES} entries; {LEAVE_OUT}")
             if total_bytes > MAX_UNPACKED:
                 raise BadBundle(f"unpacks to more than {MAX_UNPACKED // MIB} MiB; {LEAVE_OUT}")
+            directory_bytes += zip_check.DIRECTORY_HEADER + len(member.name.encode(errors="replace"))
+            zip_check.check_directory_size(directory_bytes)
             reader.allowance = member.size + HEADER_BYTES
             _copy_entry(tar, member, bundle)
             reader.allowance = HEADER_BYTES

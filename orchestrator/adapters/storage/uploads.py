@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import asdict, dataclass, replace
 
 from keepstep.client.upload_manifest import MANIFEST, PARTS, SCHEME, UPLOAD_ID, Manifest, belongs_to, checksum
@@ -43,16 +43,20 @@ class Uploads:
     def _receipts(self, upload_id: str, sender: str) -> LocalFolder | RemoteFolder:
         return self._folder(upload_id).child(SENDERS).child(checksum(sender.encode()))
 
-    def announce(self, upload_id: str, data: bytes, sender: str | None = None) -> tuple[Upload, list[str]]:
+    def announce(
+        self, upload_id: str, data: bytes, sender: str | None = None, check_size: Callable[[int], None] = lambda size: None
+    ) -> tuple[Upload, list[str]]:
         """Begin, continue or finish the upload with this manifest. Return it and the parts that it lacks. Raises Refused.
 
-        ``sender``: a user who must also send the parts that others have stored."""
+        ``sender``: a user who must also send the parts that others have stored.
+        ``check_size`` gets the bytes of the whole upload before anything is written."""
         try:
             manifest = Manifest.parse(data)
             if not belongs_to(upload_id, data):
                 raise ValueError("the id must end with the first 16 hex digits of its SHA-256; send it again")
         except ValueError as error:
             raise Refused("bad_upload", str(error), "manifest") from error
+        check_size(manifest.size + len(data))
         folder = self._folder(upload_id)
         stored = {file.name for file in folder.child(PARTS).files()}
         missing = [part for part in dict.fromkeys(manifest.parts) if part not in stored]
@@ -75,6 +79,11 @@ class Uploads:
             _write(self._folder(upload_id).child(PARTS), name, data)
         if sender is not None and self._folder(upload_id).child(PARTS).size(name) is not None:
             _write(self._receipts(upload_id, sender), name, b"")
+
+    def count_stored_bytes(self, upload_id: str) -> int:
+        """Return the size of all that has arrived. It may be more than the manifest says."""
+        folder = self._folder(upload_id)
+        return sum(file.size for file in (*folder.files(), *folder.child(PARTS).files()))
 
     def get(self, upload_id: str) -> Upload:
         """Raises NotFound ``upload_not_found``."""

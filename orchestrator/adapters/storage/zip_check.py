@@ -17,6 +17,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import BinaryIO
 
+from keepstep.client.file_paths import find_file_above
 from keepstep.client.limits import MAX_ENTRIES, MAX_NAME, MAX_UNPACKED
 from workers.preparation.bundle import open_bundle
 
@@ -28,6 +29,7 @@ METHODS = {zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED}
 END_OF_DIRECTORY = b"PK\x05\x06"
 ZIP64_LOCATOR = b"PK\x06\x07"
 DIRECTORY_HEADER = 46  # bytes of an entry in the directory, without name, extra field and comment
+MAX_DIRECTORY = 6 * 1024**2  # bytes; each request that reads the bundle holds its directory in memory
 LOCAL_HEADER = 30  # bytes, without name and extra field
 
 
@@ -62,8 +64,7 @@ def _count_entries(file: BinaryIO) -> None:
     if tail[max(0, at - 20) : at].startswith(ZIP64_LOCATOR):
         raise BadBundle(f"the archive uses zip64, which the allowed {MAX_ENTRIES} entries never need; pack it again without zip64")
     (length,) = struct.unpack_from("<I", tail, at + 12)
-    if length > MAX_ENTRIES * (DIRECTORY_HEADER + MAX_NAME + 64):
-        raise BadBundle(_too_many())
+    check_directory_size(length)
     file.seek(max(0, start + at - length))
     directory = file.read(length)
     count = line = 0
@@ -74,13 +75,19 @@ def _count_entries(file: BinaryIO) -> None:
         line += DIRECTORY_HEADER + sum(struct.unpack_from("<3H", directory, line + 28))  # name, extra field, comment
 
 
+def check_directory_size(size: int) -> None:
+    """Raise BadBundle if a zip's directory of ``size`` bytes is too large."""
+    if size > MAX_DIRECTORY:
+        raise BadBundle(f"the list of its files is larger than {MAX_DIRECTORY // 1024**2} MiB, so it has very long paths or {_too_many()}")
+
+
 def _too_many() -> str:
     return f"more than {MAX_ENTRIES} entries; leave data out with .keepstepignore and read it from shared storage"
 
 
 def _check_names(entries: list[zipfile.ZipInfo]) -> None:
     seen: set[str] = set()
-    spelled: dict[str, str] = {}
+    spelled: dict[bytes, str] = {}  # as bytes, because one emoji makes a string four times as large
     files: set[str] = set()
     for entry in entries:
         name = entry.filename
@@ -96,14 +103,14 @@ def _check_names(entries: list[zipfile.ZipInfo]) -> None:
         if plain in seen:
             raise BadBundle(f"{name!r} occurs twice; names must be unique")
         seen.add(plain)
-        other = spelled.setdefault(unicodedata.normalize("NFC", plain).casefold(), plain)
+        other = spelled.setdefault(unicodedata.normalize("NFC", plain).casefold().encode(), plain)
         if other != plain and not (entry.is_dir() and other not in files):  # two folders merge without loss
             raise BadBundle(f"{plain!r} and {other!r} are the same name on some file systems; rename one")
         if not entry.is_dir():
             files.add(plain)
-    for upper, lower in pairwise(sorted(f"{plain}/" for plain in seen)):  # sorted, so a folder's content follows it
-        if lower.startswith(upper) and upper[:-1] in files:
-            raise BadBundle(f"{lower[:-1]!r} is inside {upper[:-1]!r}, which is a file in the same archive; rename one")
+    for plain in seen:
+        if (upper := find_file_above(plain, files)) is not None:
+            raise BadBundle(f"{plain!r} is inside {upper!r}, which is a file in the same archive; rename one")
     if any(plain == "keepstep.py" or plain.split("/")[0] == "keepstep" for plain in files):
         raise BadBundle("a top-level `keepstep` module hides the package that training scripts import; rename it")
 

@@ -48,3 +48,4 @@ class SetState:
     run_s: float = 0.0  # of all members
     killed_at: float | None = None  # when a study killed a rank of its current trial
     ending: Ending | None = None
+    parallel: int = 1  # the most members that run or wait for nodes at a time

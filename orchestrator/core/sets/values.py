@@ -14,6 +14,7 @@ from random import Random
 from keepstep.client.commands import SHELL, words
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_sets import Parameter, Sweep, choices
+from orchestrator.core.spec_values import MAX_TEXT_BYTES
 
 _REFERENCE = re.compile(r"\$(?:([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\})")
 _PLAIN = re.compile(r"[\w.,:/@%+-]+")  # means the same to a shell, quoted or not
@@ -82,6 +83,19 @@ def member_name(spec: JobSpec, suffix: str) -> str:
     return f"{spec.name[: 199 - len(suffix)]}-{suffix}"
 
 
+def expanded_bytes(command: tuple[str, ...], own: dict[str, str]) -> int:
+    """Return the size of a command with these values for $NAME, without building it."""
+    sizes = {name: len(value.encode()) for name, value in own.items()}
+    total = 0
+    for word in command:
+        total += len(word.encode()) + 1
+        for found in _REFERENCE.finditer(word):
+            name = found[1] or found[2]
+            if name in sizes:
+                total += sizes[name] - len(found[0])
+    return total
+
+
 def _command(command: tuple[str, ...], own: dict[str, str]) -> tuple[str, ...]:
     """Put in the values for $NAME. A command that needed a shell only for that gets its warm start back."""
 
@@ -92,6 +106,8 @@ def _command(command: tuple[str, ...], own: dict[str, str]) -> tuple[str, ...]:
 
         return _REFERENCE.sub(value, text)
 
+    if expanded_bytes(command, own) > MAX_TEXT_BYTES:  # admission refuses such a sweep
+        return command
     if command[:-1] != SHELL:
         return tuple(fill(word, is_script=before == "-c") for before, word in zip(("", *command), command, strict=False))
     try:

@@ -1,0 +1,14 @@
+"""Measures JSON before it is parsed, because its objects can take 50 times the memory of their text. PURE."""
+
+from __future__ import annotations
+
+import re
+from itertools import islice
+
+# Matches up to the next comma or opening bracket outside strings, without backtracking, so in linear time.
+_ENTRY = re.compile(rb'(?:[^",\[{]++|"[^"\\]*+(?:\\.[^"\\]*+)*+(?:"|\\?\Z))*+(?:[,\[{]|\Z)', re.DOTALL)
+
+
+def has_more_entries(data: bytes | bytearray, limit: int) -> bool:
+    """Return whether all lists and mappings together have more than ``limit`` entries."""
+    return next(islice(_ENTRY.finditer(data), limit, None), None) is not None
