@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import pwd
 import time
 
@@ -17,7 +18,9 @@ CACHE_S = 5  # listing a job's files asks once for each folder
 def find_file_user(project: Project) -> FileUser | None:
     """Return the ids of a project's Unix user; None if it has none. Raises PermissionError if this machine lacks the account."""
     if project.unix_user is None:
-        return None
+        if project.uid is None or os.geteuid() != 0:  # only root switches to an automatic user
+            return None
+        return FileUser.from_uid(project.uid)
     try:
         return FileUser.from_uid(pwd.getpwnam(project.unix_user).pw_uid)
     except KeyError:

@@ -7,16 +7,16 @@ that the script has written there.
 from __future__ import annotations
 
 import os
-import shutil
 import uuid
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from workers.checkpoint.refusal import explain_refusal
 from workers.checkpoint.storage import LocalFolder, local_path
-from workers.files.tree import walk
+from workers.files.tree import locate, walk
 from workers.preparation.bundle import unpack
 from workers.preparation.context import CannotPrepare, UnusableJob
+from workers.system.descriptors import path_of
 from workers.system.private_files import make_private, make_storage_folder, owner
 from workers.system.processes import USERS_TMP
 from workers.system.unix_users import own
@@ -43,25 +43,34 @@ def prepare(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iter
             make_private(home.parent)
         _make_home(home, storage_url)
         _refuse_planted(home)
-        if not work.is_dir():
-            new = home / f".work.{uuid.uuid4().hex}"
-            new.mkdir()
-            try:
-                unpack(bundle_url, new)
-                _clear_outputs(new, outputs)
-                new.rename(work)
-            except OSError:
-                if not work.is_dir():  # another node may have been faster
-                    raise
-            finally:
-                shutil.rmtree(new, ignore_errors=True)
-        (home / "saved").mkdir(exist_ok=True)
+        folder = LocalFolder(home)
+        if folder.stat("work") is None:
+            _unpack_work(folder, bundle_url, outputs)
+        with folder.entered() as handle:
+            (path_of(handle) / "saved").mkdir(exist_ok=True)
     except OSError as error:
         raise CannotPrepare(f"cannot create the working directory {work}: {error}") from error
     for name in ("keepstep", "keepstep.py"):
         if (work / name).exists():
             raise UnusableJob(f"the bundle holds {name!r}, which would hide the package that scripts import; rename it")
     return work
+
+
+def _unpack_work(home: LocalFolder, bundle_url: str | None, outputs: Iterable[str]) -> None:
+    name = f".work.{uuid.uuid4().hex}"
+    new = home.child(name)
+    with home.entered() as handle:
+        os.mkdir(name, dir_fd=handle)
+    try:
+        with new.entered() as handle:
+            unpack(bundle_url, path_of(handle))
+        _clear_outputs(new, outputs)
+        home.rename(name, "work")
+    except OSError:
+        if home.stat("work") is None:  # another node may have been faster
+            raise
+    finally:
+        new.remove_all()
 
 
 def _make_home(home: Path, storage_url: str) -> None:
@@ -82,12 +91,13 @@ def _refuse_planted(home: Path) -> None:
             raise UnusableJob(f"all users can write in {opened[0]}, and {folder} belongs to {owner(folder)}; choose another storage")
 
 
-def _clear_outputs(code: Path, outputs: Iterable[str]) -> None:
+def _clear_outputs(code: LocalFolder, outputs: Iterable[str]) -> None:
     """Make sure that no file of the code can pass for a result."""
-    for path in [path for top in outputs for path, _ in walk(LocalFolder(code, code), top)]:
+    for path in [path for top in outputs for path, _ in walk(code, top)]:
         if os.path.basename(path) not in PLACEHOLDERS:
             raise UnusableJob(f"outputs: the job's code already has {path}, which would pass for a result; list it in .keepstepignore")
-        (code / path).unlink(missing_ok=True)
+        folder, name = locate(code, path)
+        folder.remove(name)
 
 
 def saved_folder(work: Path) -> Path:

@@ -27,13 +27,14 @@ from typing import TypeVar
 
 from keepstep.client.folder_walk import walk
 from keepstep.client.upload_manifest import check_paths
-from workers.checkpoint.storage import open_folder
+from workers.checkpoint.storage import LocalFolder, Untrusted, open_folder
 from workers.contract.group_spec import InputSpec
 from workers.preparation.cache import ROOT, set_writable
 from workers.preparation.context import CHECK_S, CannotPrepare, ChangedInput, Preparation, UnusableJob
 from workers.preparation.listing import Listing, decode, difference, encode
 from workers.preparation.sources import Source, Task, source_of
 from workers.system.background import start_thread
+from workers.system.descriptors import path_of
 from workers.system.private_files import make_private
 from workers.system.unix_users import own
 
@@ -67,7 +68,7 @@ def _prepare(preparation: Preparation, given: InputSpec, place: Path, is_first: 
     preparation.log(f"inputs/{given.name} has {len(listing)} files, {_size(_total(listing))}, in {data.resolve()}")
     try:
         _link(place / data.name if data.is_file() else place, data)
-    except (FileExistsError, IsADirectoryError, NotADirectoryError) as error:
+    except (FileExistsError, IsADirectoryError, NotADirectoryError, Untrusted) as error:
         raise UnusableJob(f"the job's code has its own {FOLDER}/{given.name}; rename the input, or list that in .keepstepignore") from error
 
 
@@ -211,14 +212,18 @@ def _wait(
 
 def _link(link: Path, target: Path) -> None:
     """Create or replace a link. Other nodes may do the same meanwhile, or read through it. Raises FileExistsError for a real file."""
-    link.parent.mkdir(parents=True, exist_ok=True)
-    with contextlib.suppress(FileExistsError):
-        link.symlink_to(target)
-    if not link.is_symlink():
-        raise FileExistsError(link)
-    if link.readlink() != target:
-        (new := link.with_name(f".{uuid.uuid4().hex}")).symlink_to(target)
-        new.replace(link)
+    folder = LocalFolder(link.parent)
+    folder.make()
+    with folder.entered() as handle:
+        entry = path_of(handle) / link.name
+        with contextlib.suppress(FileExistsError):
+            entry.symlink_to(target)
+        if not entry.is_symlink():
+            raise FileExistsError(link)
+        if entry.readlink() != target:
+            new = entry.with_name(f".{uuid.uuid4().hex}")
+            new.symlink_to(target)
+            new.replace(entry)
 
 
 def _total(listing: Listing) -> int:

@@ -19,7 +19,7 @@ from tests.api.people.conftest import Team
 from tests.api.server_state import change_job, store_checkpoints
 from tests.users import AS_NOBODY, NOBODY, needs_root
 
-pytestmark = needs_root
+pytestmark = [pytest.mark.slow, needs_root]
 SECRET = "the token of the admin"
 
 
@@ -41,8 +41,8 @@ class HostileJob:
         return self.owner.delete(f"/jobs/{self.folder.name}")
 
 
-@pytest.fixture
-def job(team: Team, open_place: Path) -> HostileJob:
+@pytest.fixture(params=[{"unix_user": "nobody"}, {"uid": NOBODY}], ids=["chosen user", "automatic user"])
+def job(team: Team, open_place: Path, request: pytest.FixtureRequest) -> HostileJob:
     own = open_place / "own"
     own.mkdir()
     os.chown(own, NOBODY, NOBODY)
@@ -51,7 +51,7 @@ def job(team: Team, open_place: Path) -> HostileJob:
     (private / "work/token").write_text(SECRET)
     (private / "work/token").chmod(0o640)
     private.chmod(0o700)
-    team.server.control.store.projects.save(Project("evil", unix_user="nobody", paths=(str(own),)), ())
+    team.server.control.store.projects.save(Project("evil", paths=(str(own),), **request.param), ())
     eve = team.add("eve", "submitter", "evil")
     job_id = eve.post("/jobs", json=team.server.spec(checkpoint={"storage": f"{own}/s"})).raise_for_status().json()["id"]
     change_job(team.server, job_id, state=JobState.CANCELLED, ended_at=1.0)
