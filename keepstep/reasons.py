@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from enum import Enum, StrEnum, auto
 
+CONTROL = "control"  # the source of a text that only the server wrote. Any other source is an attempt of the job
+
 
 class Reason(StrEnum):
     # PENDING
@@ -137,7 +139,7 @@ class EventReason(StrEnum):
     STRANGER_CONNECTED = "StrangerConnected"  # another user or machine connected to a port of the ranks
     STORE_UNPROTECTED = "StoreUnprotected"  # the kernel cannot keep other users of the node away from the rendezvous store
     MEMORY_NOT_LIMITED = "MemoryNotLimited"  # the job runs as its project's Unix user, but a node cannot enforce `memory_gb`
-    RECORD_INCOMPLETE = "RecordIncomplete"  # output, files, values of curves or events were left out, or may be incomplete
+    RECORD_INCOMPLETE = "RecordIncomplete"  # output, files, values of curves, events or invalid reports were left out, or may be incomplete
 
 
 # Part of each SnapshotsDegraded that is about time, not about memory.
@@ -170,3 +172,8 @@ WARNINGS: dict[str, Affects] = {
     EventReason.UNTESTED_VERSION: Affects.NO_RESUME,
     EventReason.COST_UNKNOWN: Affects.NO_RESUME,
 }
+
+
+def mark_source(message: str, source: str = "job") -> str:
+    """Return the message for people to read. If the job has written any of it, it says so first."""
+    return message if source == CONTROL or not message else f"[job] {message}"

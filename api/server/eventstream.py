@@ -28,7 +28,8 @@ async def as_events(here: UseCases, job_id: str, since: int) -> AsyncGenerator[b
             sent_at = time.monotonic()
             yield news
         elif job.state.final:
-            yield event("end", {"id": job.id, "state": job.state, "reason": job.reason, "message": job.message}).encode()
+            end = {"id": job.id, "state": job.state, "reason": job.reason, "message": job.message, "message_source": job.message_source}
+            yield event("end", end).encode()
             return
         else:
             if time.monotonic() - sent_at >= ALIVE_S:

@@ -104,6 +104,7 @@ async def stream(
 
     def about(kind: str) -> bytes:
         data = {"id": job.id, "state": job.state, "reason": job.reason, "message": job.message, "generation": job.generation}
+        data["message_source"] = job.message_source
         return b"" if plain else event(kind, data).encode()
 
     attempt, asked_at, settled = job.attempt, time.monotonic(), False

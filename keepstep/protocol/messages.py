@@ -1,18 +1,21 @@
 """The messages between an agent and its launchers. PURE.
 
 Each is the JSON list ``[version, class name, fields]``. That shape never changes, so any two versions can tell that they differ. Fields are
-plain JSON values and are not validated: both sides are ours, and a restart waits for these messages.
+plain JSON values. An agent validates them, because a launcher runs in the job's runtime.
 """
 
 from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import Annotated, Any, TypeVar
 
 from keepstep.protocol import VERSION, VersionMismatch
+from keepstep.protocol.sanitizing import Limits, escape_text, parse_json, sanitize
 
 MESSAGE_BYTES = 131_072  # per message on a launcher's socket
+ExitCode = Annotated[int, Limits(255, low=-255)]
+ProcessId = Annotated[int, Limits(2**22, low=1)]  # a signal to 0 or -1 would reach other processes
 
 
 class Message:
@@ -94,7 +97,7 @@ class Ready(Report):
 class Forked(Report):
     rank: int
     generation: int
-    pid: int
+    pid: ProcessId
 
 
 @dataclass(frozen=True)
@@ -104,7 +107,7 @@ class Exited(Report):
     rank: int
     pid: int
     at: float
-    code: int
+    code: ExitCode
 
 
 @dataclass(frozen=True)
@@ -158,13 +161,13 @@ class LauncherRefused(Message):
 
 @dataclass(frozen=True)
 class LauncherForked(Message):
-    pid: int
-    reaper: int
+    pid: ProcessId
+    reaper: ProcessId
 
 
 @dataclass(frozen=True)
 class LauncherExited(Message):
-    code: int
+    code: ExitCode
 
 
 # Between an agent and the parent of a command of `keepstep exec`
@@ -186,7 +189,7 @@ class Interrupt(Message):
 
 @dataclass(frozen=True)
 class ExecExited(Message):
-    code: int  # as a shell reports it
+    code: ExitCode  # as a shell reports it
 
 
 _KINDS = {kind.__name__: kind for kind in (*Message.__subclasses__(), *Order.__subclasses__(), *Report.__subclasses__())}
@@ -199,10 +202,25 @@ def encode(message: Message) -> bytes:
 
 def decode(data: bytes, expected: type[M]) -> M:
     """Return the message, which must be an ``expected``. Raises VersionMismatch, and ValueError for other data."""
-    version, name, fields = json.loads(data)
+    kind, fields = _parse_message(data, expected)
+    return kind(**fields)
+
+
+def decode_untrusted(data: bytes, expected: type[M]) -> M:
+    """Like ``decode``, for a message from the job's runtime."""
+    kind, fields = _parse_message(data, expected)
+    message: M = sanitize(kind, fields, kind.__name__)[0]
+    return message
+
+
+def _parse_message(data: bytes, expected: type[M]) -> tuple[type[M], dict[str, Any]]:
+    parts = parse_json(data, "the message")
+    if not isinstance(parts, list) or list(map(type, parts)) != [int, str, dict]:
+        raise ValueError("the message is not a list of version, name and fields")
+    version, name, fields = parts
     if version != VERSION:
         raise VersionMismatch(version)
     kind = _KINDS.get(name)
     if kind is None or not issubclass(kind, expected):
-        raise ValueError(f"expected the message {expected.__name__}, but got {name}")
-    return kind(**fields)
+        raise ValueError(f"expected the message {expected.__name__}, but got {escape_text(name[:100])}")
+    return kind, fields

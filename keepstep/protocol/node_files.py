@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
+
+from keepstep.protocol.sanitizing import parse_json, sanitize
+
+MAX_FILE_BYTES = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -107,6 +113,20 @@ class NodeFiles:
     def held(self, staged: str) -> Path:
         """A folder with links to a staged checkpoint that a later stage needs."""
         return self.shm / f"held-{staged}"
+
+
+def read_rank_file(file: Path) -> bytes:
+    """Return the first MAX_FILE_BYTES of a file that a rank can replace. Raises OSError, also for a link or a pipe."""
+    opened = os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    try:
+        return os.pread(opened, MAX_FILE_BYTES, 0)
+    finally:
+        os.close(opened)
+
+
+def read_rank_json(file: Path, kind: Any) -> Any:
+    """Return the valid parts of a rank's JSON file as a ``kind``. Raises OSError, ValueError."""
+    return sanitize(kind, parse_json(read_rank_file(file), "the file"), "the file")[0]
 
 
 def write_whole(file: Path, data: bytes) -> None:

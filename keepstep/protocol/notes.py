@@ -11,11 +11,22 @@ import fnmatch
 import json
 import os
 import zlib
+from collections import Counter
 from collections.abc import Collection
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, read_rank_json
 from keepstep.reasons import EventReason
+
+# All other reasons belong to the agent, the coordinator or the server.
+NOTE_REASONS = frozenset({
+    EventReason.COLD_START, EventReason.FP32_NOT_FORCED, EventReason.LOOP_STARTS_OVER, EventReason.RANKS_NOT_JOINED,
+    EventReason.RECORD_INCOMPLETE, EventReason.RESIZE_REFUSED, EventReason.SETTINGS_CHANGED, EventReason.SNAPSHOTS_DEGRADED,
+    EventReason.STAGE_STARTED, EventReason.STATE_CHANGED, EventReason.STATE_NOT_SAVED, EventReason.STORE_UNPROTECTED,
+    EventReason.STRANGER_CONNECTED, EventReason.UNTESTED_VERSION, EventReason.VARIABLE_IGNORED,
+})  # fmt: skip
+MAX_PER_REASON = 200  # on one node
+RankNote = tuple[int, EventReason, str]  # rank, reason, text
 
 
 def leave_note(shm: Path, rank: int, reason: EventReason, key: str, text: str) -> None:
@@ -29,13 +40,37 @@ def leave_note(shm: Path, rank: int, reason: EventReason, key: str, text: str) -
         fresh.unlink()
 
 
-def notes(shm: Path, known: Collection[str]) -> dict[str, tuple[int, EventReason, str]]:
-    """Return (rank, reason, text) by note name, except for the ``known`` names."""
+def notes(shm: Path, known: Collection[str]) -> dict[str, RankNote]:
+    """Return the notes by name, except for the ``known`` names. A note that breaks a rule becomes one that says so."""
+    try:
+        names = fnmatch.filter(os.listdir(shm), NodeFiles(shm).note("*", "*").name)
+    except OSError:
+        return {}
     found = {}
-    with contextlib.suppress(OSError):
-        for name in sorted(fnmatch.filter(os.listdir(shm), NodeFiles(shm).note("*", "*").name)):
-            if name not in known:
-                with contextlib.suppress(OSError, ValueError):
-                    rank, reason, text = json.loads((shm / name).read_text())
-                    found[name] = (int(rank), EventReason(reason), str(text))
+    counts = Counter(map(_parse_reason, known))
+    for name in sorted(set(names).difference(known)):
+        reason = _parse_reason(name)
+        if counts[reason] < MAX_PER_REASON:
+            found[name] = _read_note(shm / name, reason)
+        elif counts[reason] == MAX_PER_REASON:
+            found[name] = _describe_refusal(f"its node has {MAX_PER_REASON} notes with that reason, and takes no more")
+        counts[reason] += 1
     return found
+
+
+def _parse_reason(name: str) -> str | None:
+    """Return the reason in a note's name; None if a rank may not give it."""
+    reason = name.split("-")[1]
+    return reason if reason in NOTE_REASONS else None
+
+
+def _read_note(file: Path, reason: str | None) -> RankNote:
+    try:
+        note: RankNote = read_rank_json(file, RankNote)
+    except (OSError, ValueError):
+        return _describe_refusal("it cannot be read")
+    return note if note[1] == reason else _describe_refusal("a rank may not give its reason")
+
+
+def _describe_refusal(why: str) -> RankNote:
+    return 0, EventReason.RECORD_INCOMPLETE, f"a note of a rank was left out, because {why}"

@@ -20,14 +20,15 @@ from itertools import pairwise
 from pathlib import Path
 
 from keepstep.protocol.report import RankPhase, StepTimes
+from keepstep.protocol.sanitizing import LATEST_TIME, MAX_INTEGER, Metric, parse_json, sanitize
 
 MAGIC = 0x4B53424F41524431  # "KSBOARD1"
 SIZE = 12288
 RING = 64  # number of recent steps kept with their times
-MAX_STEP = 2**53 - 1  # larger numbers lose precision in some JSON parsers
+MAX_STEP = MAX_INTEGER
 unix_time = time.time  # a reference, in case the script replaces time.time
 
-_LATEST = 1e12  # Unix time
+_METRICS = tuple[dict[str, Metric], dict[str, int]]
 _PHASES = tuple(RankPhase)
 _WORD = struct.Struct("<Q")
 _TIME = struct.Struct("<d")
@@ -71,6 +72,7 @@ class StatusView:
     thread: int = 0  # the kernel's id of the thread that trains; 0 until the script calls keepstep.start()
     progress: int = 0  # grows with each batch
     loaded_at: float | None = None  # when the script asked for its state
+    problem: str | None = None  # why some metrics are left out
 
 
 def metrics_fit(values: dict[str, float], nonfinite: dict[str, int]) -> bool:
@@ -115,6 +117,11 @@ class StatusPage:
 
     def close(self) -> None:
         self._memory.close()
+
+    @property
+    def is_truncated(self) -> bool:
+        """Whether the file has shrunk. Any other use of the page may then end this process with SIGBUS."""
+        return self._memory.size() < SIZE
 
     def attach(self) -> None:
         """Record that the script reports its steps, and that the calling thread trains."""
@@ -210,9 +217,9 @@ class StatusPage:
         """Return the current contents. Raises ValueError if a value is impossible."""
         step = self._step(_AT_STEP)
         times = self._read_times(step)
-        metrics, nonfinite = self._read_metrics()
+        metrics, nonfinite, problem = self._read_metrics()
         ring = [_STEP.unpack_from(self._memory, _AT_RING + i * _STEP.size) for i in range(RING)]
-        found = sorted(entry for entry in ring if 0 < entry[0] <= step and 0 <= entry[1] < _LATEST)
+        found = sorted(entry for entry in ring if 0 < entry[0] <= step and 0 <= entry[1] < LATEST_TIME and abs(entry[2]) < LATEST_TIME)
         steps = tuple((s, at) for s, at, _ in found)
         return StatusView(
             generation=self._get(_AT_GENERATION),
@@ -238,6 +245,7 @@ class StatusPage:
             thread=self._get(_AT_ATTACHED),
             progress=self._get(_AT_PROGRESS),
             loaded_at=self._get_time(_AT_LOADED_AT) or None,
+            problem=problem,
         )
 
     def _phase(self) -> RankPhase:
@@ -255,19 +263,22 @@ class StatusPage:
     def _read_times(self, step: int) -> StepTimes | None:
         found, steps, seconds, data_wait, communication, *rest = _TIMES.unpack_from(self._memory, _AT_TIMES + (step % RING) * _TIMES.size)
         data_wait, communication = (None if math.isnan(value) else value for value in (data_wait, communication))
-        valid = steps < step == found and all(0 <= (value or 0) < _LATEST for value in (seconds, data_wait, communication, *rest))
+        valid = steps < step == found and all(0 <= (value or 0) < LATEST_TIME for value in (seconds, data_wait, communication, *rest))
         return StepTimes(steps, seconds, data_wait, communication, *rest) if valid else None
 
-    def _read_metrics(self) -> tuple[dict[str, float], dict[str, int]]:
+    def _read_metrics(self) -> tuple[dict[str, float], dict[str, int], str | None]:
         before = self._get(_AT_METRICS)
         length = self._get(_AT_METRICS + 8)
         if before % 2 or not 0 < length <= _METRICS_ROOM:
-            return {}, {}
+            return {}, {}, None
         text = bytes(self._memory[_AT_METRICS + 16 : _AT_METRICS + 16 + length])
         if self._get(_AT_METRICS) != before:
-            return {}, {}
-        values, nonfinite = json.loads(text)
-        return values, nonfinite
+            return {}, {}, None
+        try:
+            (values, nonfinite), problems = sanitize(_METRICS, parse_json(text, "a metric"), "a metric")
+        except ValueError as error:
+            return {}, {}, str(error)
+        return values, nonfinite, next(iter(problems), None)
 
     def _put(self, at: int, value: int) -> None:
         _WORD.pack_into(self._memory, at, value)
@@ -281,6 +292,6 @@ class StatusPage:
 
     def _get_time(self, at: int) -> float:
         value: float = _TIME.unpack_from(self._memory, at)[0]
-        if not 0 <= value < _LATEST:
+        if not 0 <= value < LATEST_TIME:
             raise ValueError(f"invalid time {value}")
         return value

@@ -12,11 +12,10 @@ import traceback
 from collections.abc import Mapping
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any
 
 from keepstep.accelerators.faults import find_fault
 from keepstep.accelerators.presence import GpusMissing, node_problem
-from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_whole
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.mask import Mask
@@ -54,15 +53,10 @@ def report_error(error: BaseException, facts: str, environment: Mapping[str, str
 def read_error(path: Path) -> ErrorReport | None:
     """Return None if there is no readable report."""
     try:
-        fields: dict[str, Any] = json.loads(path.read_text())
-        return ErrorReport(**{name: _escaped(value) for name, value in fields.items()})
-    except (OSError, ValueError, TypeError):
+        report: ErrorReport = read_rank_json(path, ErrorReport)
+    except (OSError, ValueError):
         return None
-
-
-def _escaped(value: Any) -> Any:
-    """Escape lone surrogates, which stand for bytes of file names that are not UTF-8. Most encoders refuse them."""
-    return value.encode("utf-8", "backslashreplace").decode() if isinstance(value, str) else value
+    return report
 
 
 def describe(error: BaseException, cwd: str, mask: Mask) -> ErrorReport:

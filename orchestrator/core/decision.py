@@ -8,16 +8,18 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from keepstep.reasons import Reason
+from keepstep.reasons import CONTROL, Reason
 from orchestrator.core.actions import Action, JobStep
 from orchestrator.core.holds import Hold
-from orchestrator.core.model import Attempt, Event, Job
+from orchestrator.core.model import Attempt, Event, Job, attempt_source
 from orchestrator.core.states import ATTEMPT_TRANSITIONS, AttemptState, JobState, allowed
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
 
+_ENDED_BY_SERVER = (Reason.GROUP_LOST, Reason.RUN_TIMEOUT)
+
 
 class JobDecision:
-    """A decision in progress. ``step`` returns the result."""
+    """A decision in progress. ``step`` returns the result. A message that quotes one of the ``reported_texts`` counts as the job's."""
 
     def __init__(self, job: Job, attempt: Attempt | None, now: float, hold: Hold | None = None) -> None:
         self._before = (_with(job, look_again_at=None), attempt)
@@ -25,6 +27,7 @@ class JobDecision:
         self.now = now
         self.hold = hold
         self._attempt = attempt
+        self.reported_texts = [attempt.message] if attempt and attempt.outcome and attempt.reason not in _ENDED_BY_SERVER else []
         self._deadlines: list[float] = []
         self._events: list[Event] = []
         self._actions: list[Action] = []
@@ -45,7 +48,7 @@ class JobDecision:
             raise AssertionError(f"{self.job.id}: {old} must not become {state} ({reason}: {message})")
         if (self.job.state, self.job.reason) != (state, str(reason)):
             self.tell(str(reason), message)
-        self.job = _with(self.job, state=state, reason=str(reason), message=message, **facts)
+        self.job = _with(self.job, state=state, reason=str(reason), message=message, message_source=self._find_source(message), **facts)
 
     def attempt_is(self, state: AttemptState, **facts: Any) -> None:
         old = self.attempt.state
@@ -69,7 +72,11 @@ class JobDecision:
 
     def tell(self, reason: str, message: str) -> None:
         number = self._attempt.number if self._attempt is not None else None
-        self._events.append(Event(self.job.id, self.now, str(reason), message, attempt=number))
+        self._events.append(Event(self.job.id, self.now, str(reason), message, self._find_source(message), attempt=number))
+
+    def _find_source(self, message: str) -> str:
+        quotes_job = any(text and text in message for text in self.reported_texts)
+        return attempt_source(self.attempt.number) if quotes_job else CONTROL
 
     def record(
         self,

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
-from keepstep.reasons import WARNINGS, EventReason, Reason
+from keepstep.reasons import CONTROL, WARNINGS, EventReason, Reason
 from orchestrator.core.nodes.records import NodeReason
 from orchestrator.core.states import JobState
 
@@ -78,6 +78,7 @@ class FeedItem:
     job_id: str | None = None
     state: JobState | None = None
     actor: str = ""
+    source: str = CONTROL
 
 
 @dataclass(frozen=True)

@@ -28,6 +28,9 @@ class Roots:
     def uploads(self) -> str:
         return f"{self.bundles.rpartition('/')[0]}/uploads"
 
+    def folder_of(self, job: Job) -> str:
+        return storage_url(job.id, job.spec, self)
+
 
 def roots(storage: str) -> Roots:
     """Return the folders below the storage setting."""

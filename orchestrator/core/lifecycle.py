@@ -24,7 +24,7 @@ from orchestrator.core.holds import PAUSE_WITHIN_S, Hold, at_rung
 from orchestrator.core.lost_attempts import ON_PURPOSE, REQUEUED, gained, give_up, lose
 from orchestrator.core.missing_files import explained
 from orchestrator.core.model import Attempt, GroupView, Job, Presence
-from orchestrator.core.reports import learn
+from orchestrator.core.reports import learn, tell_problem
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.unsaved_work import unsaved_remark
 from orchestrator.core.without_group import continues_from, keep_held, requeue, resume, run_limit, run_timeout_text, suspend, without_group
@@ -36,6 +36,7 @@ END_MARGIN_S = 60.0  # after the grace period, before a group that does not end 
 NEVER_ANSWERED_S = 10.0  # time to end for a group that never answered, which has no ranks yet
 UNREACHABLE_S = 10.0  # shorter silences are not reported
 START_MARGIN_S = 60.0  # lets the coordinator report a slow start first
+FINISH_WITHIN_S = 3600.0  # more time for a held job that says that it only has to store its results
 
 # The job's state in each phase of its group, and the message if the coordinator gives none.
 STATE_OF_PHASE: dict[GroupPhase, tuple[JobState, Reason, str] | None] = {
@@ -90,6 +91,8 @@ def decide_job(
     if d.attempt.state is AttemptState.REMOVING:
         _removing(d, view, removed, problem)
         return d.step()
+    if view.invalid is not None:
+        tell_problem(d, view.invalid)
     report = _news(view, attempt)
     if report is not None:
         report = explained(report, job)
@@ -210,10 +213,12 @@ def _ignores_hold(d: JobDecision) -> bool:
     since = None if d.hold is None else turn.held_since or d.now
     if since != turn.held_since:
         d.learn(turn=replace(turn, held_since=since))
-    if since is None or d.job.desired is not Desired.RUN or d.attempt.reason == Reason.RUN_TIMEOUT or d.attempt.all_left:
+    if since is None or d.job.desired is not Desired.RUN or d.attempt.reason == Reason.RUN_TIMEOUT:
         return False
-    pausing_s = grace_period("auto", d.attempt.ranks) + 2 * turn.save_s
+    pausing_s = grace_period("auto", d.attempt.ranks) + 2 * min(turn.save_s, FINAL_SAVE_S)
     due = since + (0.0 if d.job.state is JobState.STARTING else PAUSE_WITHIN_S + pausing_s)
+    if d.attempt.all_left:
+        due += FINISH_WITHIN_S
     if d.now < due:
         d.look_again(due)
     return d.now >= due

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal
 
+from keepstep.reasons import CONTROL
 from orchestrator.core.absence import Absence
 from orchestrator.core.claims import Turn
 from orchestrator.core.cost_limits import CostLimit
@@ -104,6 +105,7 @@ class Job:
     set_state: SetState | None = None  # None unless it is a sweep or a study
     member_of: str = ""  # id of its set
     stop_at: int | None = None  # the step of its next rung; for a trial, the one by which it had reached its target
+    message_source: str = CONTROL  # as for an event
 
     @property
     def kind(self) -> Literal["job", "sweep", "study"]:
@@ -127,6 +129,15 @@ class Job:
     def stored_step(self) -> int | None:
         """Step of the checkpoint from which the next attempt would continue."""
         return self.checkpoint_step if self.checkpoint_step is not None or self.origin is None else self.origin.step
+
+
+@dataclass(frozen=True)
+class ReportIntake:
+    """What the server remembers of an attempt's reports to validate the next ones."""
+
+    released: tuple[NodePlace, ...] = ()  # its former nodes, which its incidents may still name
+    event_size: int = 0  # characters that its events take
+    problems: tuple[str, ...] = ()  # each has had its event
 
 
 @dataclass(frozen=True)
@@ -156,6 +167,7 @@ class Attempt:
     ended_at: float | None = None
     nodes_added: int = 0  # after its start, as replacements and spares
     meter: Meter | None = None
+    intake: ReportIntake = ReportIntake()
 
     @property
     def all_left(self) -> bool:
@@ -180,12 +192,17 @@ class Event:
     at: float
     reason: str
     message: str
-    source: str = "control"
+    source: str = CONTROL
     source_seq: int | None = None
     attempt: int | None = None
     generation: int | None = None
     rank: int | None = None
     id: int | None = None  # assigned by the store, increasing
+
+
+def attempt_source(number: int) -> str:
+    """Return the source of a text that an attempt reported, wholly or in part."""
+    return f"attempt-{number}"
 
 
 class NodeState(StrEnum):
@@ -238,7 +255,7 @@ class Presence(StrEnum):
 
 @dataclass(frozen=True)
 class GroupView:
-    """One observation of a group. ``report``: set if PRESENT; ``problem``: why Ray does not answer, if UNKNOWN.
+    """One observation of a group. ``report``: set if PRESENT; ``problem``: why Ray does not answer, or the report is refused.
 
     ``absence``: set if ABSENT, or if UNKNOWN and the group's cluster has certainly ended. ``in_state_s``: how long this server has observed
     the attempt in its current state, not counting times when Ray did not answer.
@@ -250,6 +267,7 @@ class GroupView:
     absence: Absence | None = None
     in_state_s: float = 0.0
     watched_s: float = 0.0  # how long this server has observed the group without a break
+    invalid: str | None = None  # why its report, or a part of it, was left out
 
 
 @dataclass(frozen=True)

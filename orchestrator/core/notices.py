@@ -5,11 +5,13 @@ A notice is saved together with the change that it reports, and sent afterwards.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.protocol.sanitizing import cut_text
+from keepstep.reasons import CONTROL, EventReason, Reason
 from orchestrator.core.access import AuditEntry
 from orchestrator.core.actions import JobStep
 from orchestrator.core.nodes.records import DAY, KEEPSTEP, NodeEvent, NodeReason
@@ -37,6 +39,7 @@ class NoticeEvent(StrEnum):
 
 TEST = "Test"  # the event of a test notice, which no target can refuse
 AFFECTED_S = DAY  # news about a node concerns the projects whose jobs ran on it within this time
+QUOTED = 500  # characters of a job's own text in a notice
 TEXTS: dict[str, str] = {
     NodeReason.CORDONED: "Node {node} was cordoned by {actor}: {message}",
     NodeReason.DRAINING: "Node {node} is being drained by {actor}: {message}",
@@ -83,10 +86,11 @@ def about_job(step: JobStep) -> list[Notice]:
     def add(at: float, event: NoticeEvent, text: str) -> None:
         notices.append(Notice(at, event, text, job_id=job.id, project=job.project))
 
+    for event in [event for event in step.events if event.reason == EventReason.CURVE_JUMPED][-1:]:
+        quote = json.dumps(cut_text(event.message, QUOTED), ensure_ascii=False)  # so that the text cannot end its quote or its line
+        add(event.at, NoticeEvent.CURVE_JUMPED, f"Job {job.name} reports: {quote}. See `keepstep events {job.id}`.")
     for event in step.events:
-        if event.reason == EventReason.CURVE_JUMPED:
-            add(event.at, NoticeEvent.CURVE_JUMPED, f"Job {job.name}: {event.message}.")
-        elif is_long_pause(event):
+        if is_long_pause(event):
             add(event.at, NoticeEvent.LONG_PAUSE, f"Job {job.name} is not training. {event.message}. See `keepstep events {job.id}`.")
     subject, command = f"{job.kind.capitalize()} {job.name}", "report" if job.set_state else "get"
     for event in [event for event in step.events if event.reason == job.reason][-1:]:
@@ -102,9 +106,13 @@ def about_job(step: JobStep) -> list[Notice]:
 
 
 def preemptions(step: JobStep) -> list[AuditEntry]:
-    """Return entries for the audit log if the job preempts others, or was preempted."""
-    events = (event for event in step.events if event.reason in (EventReason.PREEMPTING, Reason.PREEMPTED))
-    return [AuditEntry(event.at, KEEPSTEP, event.reason, step.job.id, step.job.project, detail=event.message) for event in events]
+    """Return entries for the audit log if the job preempts others, or was preempted. They never quote the job."""
+    entries = []
+    for event in step.events:
+        if event.reason in (EventReason.PREEMPTING, Reason.PREEMPTED) and event.source_seq is None:
+            detail = event.message if event.source == CONTROL else f"attempt {event.attempt} has left its nodes, and the job waits again"
+            entries.append(AuditEntry(event.at, KEEPSTEP, event.reason, step.job.id, step.job.project, detail=detail))
+    return entries
 
 
 def own_cordons(events: Iterable[NodeEvent]) -> list[AuditEntry]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.reasons import EventReason, Reason
+from keepstep.reasons import CONTROL, EventReason, Reason
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Event, Job, Pause
 from orchestrator.core.states import Desired, JobState
@@ -31,7 +31,7 @@ def watch_pause(step: JobStep, now: float) -> JobStep:
 
 def is_long_pause(event: Event) -> bool:
     """Return whether ``watch_pause`` made the event. A coordinator reports pauses of seconds, and quotes the script's stack."""
-    return event.reason == EventReason.LONG_PAUSE and event.source == "control"
+    return event.reason == EventReason.LONG_PAUSE and event.source == CONTROL
 
 
 def _followed(step: JobStep, now: float) -> Pause:

@@ -11,25 +11,36 @@ from typing import TypeVar
 
 from keepstep.reasons import EventReason
 from orchestrator.core.decision import JobDecision
-from orchestrator.core.model import Event
+from orchestrator.core.model import Event, attempt_source
 from orchestrator.core.pace import Behind
 from orchestrator.core.scheduling.turns import next_turn
 from orchestrator.core.states import AttemptState, JobState
-from workers.contract.messages import TERM_NUMBERS, Failure, GroupEvent, GroupPhase, GroupReport, Incident, Outcome
+from workers.contract.messages import TERM_NUMBERS, Failure, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, Outcome
 from workers.policy.incidents import recovered, resumed, resumed_by_script
 
 T = TypeVar("T")
+MAX_PROBLEMS = 10  # of one attempt that get an event
+EVENT_OVERHEAD = 200  # characters that an event takes besides its message
+
+
+def tell_problem(d: JobDecision, problem: str) -> None:
+    """Say once why a report, or a part of it, was left out."""
+    intake = d.attempt.intake
+    if problem not in intake.problems and len(intake.problems) < MAX_PROBLEMS:
+        d.tell(EventReason.RECORD_INCOMPLETE, f"KeepStep left out invalid data from a report of attempt {d.attempt.number}: {problem}")
+        d.learn_attempt(intake=replace(intake, problems=(*intake.problems, problem)))
 
 
 def learn(d: JobDecision, report: GroupReport) -> None:
     """Record the facts of a report. ``lifecycle`` decides about the job's state."""
+    d.reported_texts += [report.message, report.unsaved or "", *(incident.message for incident in report.incidents[-1:])]
     if d.attempt.state is AttemptState.PLANNED:
         d.attempt_is(AttemptState.ACTIVE)
     if report.version <= d.attempt.report_version and report.outcome is None:
         return
     _record_news(d, report)
-    if (nodes := report.nodes) is not None:
-        d.learn_attempt(nodes=tuple(place for place in d.attempt.nodes if place.index in nodes.held or place.index >= nodes.next_index))
+    if report.nodes is not None:
+        _release_nodes(d, report.nodes)
     generation = max(d.job.generation, report.generation)
     d.learn_attempt(
         report_version=max(d.attempt.report_version, report.version),
@@ -60,6 +71,13 @@ def learn(d: JobDecision, report: GroupReport) -> None:
         _close(d, report, report.started_at)
 
 
+def _release_nodes(d: JobDecision, nodes: NodeReport) -> None:
+    released = [place for place in d.attempt.nodes if place.index < nodes.next_index and place.index not in nodes.held]
+    if released:
+        intake = replace(d.attempt.intake, released=(*d.attempt.intake.released, *released))
+        d.learn_attempt(nodes=tuple(place for place in d.attempt.nodes if place not in released), intake=intake)
+
+
 def _ran_since(report: GroupReport) -> float | None:
     """Return when the first rank of an ended group started, in case the group was never observed training. None if it is still running."""
     if report.outcome in (None, Outcome.LOST):
@@ -82,7 +100,9 @@ def _record_news(d: JobDecision, report: GroupReport) -> None:
             EventReason.RECORD_INCOMPLETE, f"{missed} events of attempt {report.attempt} are lost: its coordinator keeps only the newest"
         )
     d.record(new_events, tuple(incidents), checkpoints, report.pruned, checks)
+    event_size = seen.intake.event_size + sum(EVENT_OVERHEAD + len(event.message) for event in events)
     d.learn_attempt(
+        intake=replace(seen.intake, event_size=event_size),
         events_seen=max([seen.events_seen, *(event.seq for event in events)]),
         checkpoints_seen=checkpoints[-1].committed_at if checkpoints else seen.checkpoints_seen,
         checks_seen=checks[-1].at if checks else seen.checks_seen,
@@ -101,7 +121,7 @@ def _event(job_id: str, attempt: int, event: GroupEvent) -> Event:
         at=event.at,
         reason=event.reason,
         message=event.message,
-        source=f"attempt-{attempt}",
+        source=attempt_source(attempt),
         source_seq=event.seq,
         attempt=attempt,
         generation=event.generation,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
+from keepstep.reasons import mark_source
 from orchestrator.core.model import Event
 from orchestrator.core.nodes.records import NodeEvent
 
@@ -15,7 +16,7 @@ def log_events(*events: Event) -> None:
     """Log events. Call this after they are saved."""
     for event in events:
         about = {"job": event.job_id, "attempt": event.attempt, "generation": event.generation, "rank": event.rank, "reason": event.reason}
-        _log.info(event.message, extra=about)
+        _log.info("%s", mark_source(event.message, event.source), extra=about)
 
 
 def log_node_events(events: Iterable[NodeEvent]) -> None:

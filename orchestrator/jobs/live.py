@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import re
 import secrets
+import shlex
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from itertools import zip_longest
+from typing import Annotated, Any
 
+from keepstep.protocol.sanitizing import Limits, escape_text
 from keepstep.reasons import EventReason
 from orchestrator.core.access import Permission
 from orchestrator.core.model import Event, Job
+from orchestrator.core.report_validation import validate_answer
 from orchestrator.core.states import JobState
 from orchestrator.errors import NotFound, Refused
 from orchestrator.jobs.service import Service, with_ranks
@@ -23,6 +27,7 @@ from workers.contract.execs import ExecInput, ExecOrder, ExecOutput, Terminal
 _EXEC_ID = re.compile(r"([0-9]{1,9})-([0-9]{1,9})-([0-9a-f]{32})")  # attempt, node, token
 _WITH_RANKS = (JobState.STARTING, JobState.RUNNING, JobState.RECOVERING)
 RECORDED = 2000  # characters of a command in its event
+LongText = Annotated[str, Limits(4 << 20)]
 
 
 class Live:
@@ -35,7 +40,8 @@ class Live:
         """Return each stack with the ranks that have it. Raises NotFound, Refused ``job_not_running``, ``ambiguous_name``."""
         job, merged = self._running(ref), dict[str, list[int]]()
         with _refusing(lambda why: Refused("job_not_running", why)):
-            for rank, text in sorted(self._groups.stacks(job.id, job.attempt).items()):
+            stacks = validate_answer(dict[int, LongText], self._groups.stacks(job.id, job.attempt))
+            for rank, text in sorted(stacks.items()):
                 merged.setdefault(text, []).append(rank)
         return merged
 
@@ -48,7 +54,10 @@ class Live:
             raise Refused("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {job.spec.resources.world_size - 1}, not {rank}")
         by_admin = self._service.principal.may(Permission.ADMINISTER)
         with _refusing(lambda why: Refused("exec_not_possible", why)):
-            node, masked = self._groups.open_exec(job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal, by_admin))
+            answer = self._groups.open_exec(job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal, by_admin))
+            node, masked = validate_answer(tuple[int, LongText], answer)
+            if not _is_masked_form(shlex.split(masked), command):  # the event and the audit log show it as the user's
+                raise ValueError("the job answered with another command than yours, so KeepStep did not start it")
         what = f"ran a command beside rank {rank}: {masked[:RECORDED]}" if command else f"opened a shell beside rank {rank}"
         text = f"{self._service.principal.who} {what}" + (f" ({len(masked) - RECORDED} more characters)" if len(masked) > RECORDED else "")
         self._service.note(job, Event(job.id, self._clock.now(), str(EventReason.EXEC_STARTED), text, attempt=job.attempt, rank=rank))
@@ -59,28 +68,38 @@ class Live:
 
     def write(self, ref: str, exec_id: str, given: ExecInput) -> int:
         """Pass on input. Return how many bytes the command has accepted since its start."""
-        accepted: int = self._call(ref, exec_id, "write_exec", given)
+        accepted: int = self._call(int, ref, exec_id, "write_exec", given)
         return accepted
 
     def read(self, ref: str, exec_id: str, number: int) -> ExecOutput:
-        output: ExecOutput = self._call(ref, exec_id, "read_exec", number)
+        output: ExecOutput = self._call(ExecOutput, ref, exec_id, "read_exec", number)
         return output
 
     def end(self, ref: str, exec_id: str) -> None:
-        self._call(ref, exec_id, "end_exec")
+        self._call(None, ref, exec_id, "end_exec")
 
-    def _call(self, ref: str, exec_id: str, method: str, *arguments: object) -> Any:
+    def _call(self, answer_type: type | None, ref: str, exec_id: str, method: str, *arguments: object) -> Any:
         job, place = self._service.job(ref), _EXEC_ID.fullmatch(exec_id)
         if place is None:
             raise NotFound("exec_not_found", f"job {job.id} has no command with the id {exec_id!r}; use the id that you got at its start")
         with _refusing(lambda why: NotFound("exec_not_found", why)):
-            return self._groups.call_exec(job.id, int(place[1]), int(place[2]), method, place[3], *arguments)
+            answer = self._groups.call_exec(job.id, int(place[1]), int(place[2]), method, place[3], *arguments)
+            return answer_type and validate_answer(answer_type, answer)
 
     def _running(self, ref: str) -> Job:
         job = with_ranks(self._service.one(ref))
         if job.state not in _WITH_RANKS:
             raise Refused("job_not_running", f"job {job.id} is {job.state}, so it has no running ranks; `keepstep get {job.id}` says why")
         return job
+
+
+def _is_masked_form(masked: Sequence[str], command: Sequence[str]) -> bool:
+    """Return whether each masked argument consists of stars and characters of the real one, in their order."""
+    for shown, argument in zip_longest(masked, command, fillvalue=""):
+        remaining = iter(escape_text(argument))
+        if not all(character in remaining for character in shown.replace("*", "")):
+            return False
+    return len(masked) == len(command)
 
 
 @contextmanager

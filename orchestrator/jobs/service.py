@@ -27,11 +27,12 @@ from orchestrator.core.cost_limits import CostLimit, money
 from orchestrator.core.holds import hold
 from orchestrator.core.lifecycle import grace_of
 from orchestrator.core.missing_script import explain_missing, find_script
-from orchestrator.core.model import Checkpoint, Event, Job
+from orchestrator.core.model import Checkpoint, Event, Job, attempt_source
 from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.plan import waits
 from orchestrator.core.projects import DEFAULT_PROJECT
 from orchestrator.core.references import DataReference, list_paths, with_rivals
+from orchestrator.core.report_validation import validate_answer
 from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.scheduling.explanations import PLANNED_JOB_ID
@@ -96,7 +97,7 @@ class Service(OnBehalf):
         choose_user: Callable[[Job], object] = lambda job: None,
     ) -> None:
         self._store, self._groups, self._clock, self._wake = store, groups, clock, wake
-        self._observer = Observer(store, groups, nodes, secrets, rules or Rules())
+        self._observer = Observer(store, groups, nodes, secrets, rules or Rules(), clock, folder_of)
         self._secrets, self._closed = secrets, closed
         self._bundle_exists, self._bundle_url = bundle_exists, bundle_url
         self._bundle_files = bundle_files
@@ -566,10 +567,12 @@ class Service(OnBehalf):
         if fault == "corrupt_checkpoint":
             self._protect_newest_checkpoint(job)
         try:
-            done = self._groups.drill(job.id, job.attempt, fault, rank)
+            done: str = validate_answer(str, self._groups.drill(job.id, job.attempt, fault, rank))
         except ValueError as error:
             raise Refused("drill_not_possible", str(error)) from error
-        self.note(job, Event(job.id, self._clock.now(), str(EventReason.DRILL_INJECTED), done, attempt=job.attempt, rank=rank))
+        source = attempt_source(job.attempt)
+        self.note(job, Event(job.id, self._clock.now(), str(EventReason.DRILL_INJECTED), done, source, attempt=job.attempt, rank=rank))
+        self.principal.audit(detail=f"drill {fault} on rank {rank}")  # instead of the job's answer
         self._wake.set()
         return done
 

@@ -9,12 +9,13 @@ from dataclasses import replace
 
 from orchestrator.core.absence import Absence, Missing
 from orchestrator.core.model import Attempt, GroupView, Job, Node, NodeState, Presence, World
+from orchestrator.core.report_validation import validate_views
 from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import ClusterGone, Unavailable
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.loop.stopwatch import Stopwatch
-from orchestrator.ports import Groups, Nodes, Store
+from orchestrator.ports import Clock, Groups, Nodes, Store
 
 _log = logging.getLogger(__name__)
 Key = tuple[str, int]
@@ -30,12 +31,15 @@ class Observer:
         nodes: Nodes,
         secrets: JobSecrets,
         rules: Rules,
+        clock: Clock,
+        folder_of: Callable[[Job], str],
         *,
         ranks_may_outlive_ray: bool = False,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._ranks_may_outlive_ray, self._stopwatch = ranks_may_outlive_ray, Stopwatch(monotonic)
         self._store, self._groups, self._nodes, self._secrets, self._rules = store, groups, nodes, secrets, rules
+        self._clock, self._folder_of = clock, folder_of
 
     def world(self, fence: int | None, removed: frozenset[Key] = frozenset(), problems: dict[Key, str] | None = None) -> World:
         """Return the current state. ``fence``: this server's if it leads, None to only read.
@@ -48,6 +52,7 @@ class Observer:
         views = self._views(live, fence)
         silent = any(view.problem is not None for view in views.values())
         nodes = None if silent else self._seen_nodes()  # Ray does not respond: mark jobs now instead of waiting for more calls
+        views = validate_views(views, jobs, attempts, self._folder_of, self._clock.now())
         views = self._stopwatch.time({key: self._placed(view, attempts[key[0]], nodes) for key, view in views.items()}, attempts, fence)
         orphaned_groups = frozenset[Key]() if nodes is None else self._orphaned_groups({job.id: job for job in jobs}, attempts)
         sets = {one.id: one for one in self._store.sets.open()}

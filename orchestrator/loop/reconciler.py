@@ -13,13 +13,14 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from orchestrator.core.actions import JobStep, Plan
 from orchestrator.core.group_spec import Roots
 from orchestrator.core.model import Job, World
 from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.plan import plan
+from orchestrator.core.report_validation import refuse_report
 from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import Conflict, LeaseLost, Unavailable
@@ -87,7 +88,15 @@ class Reconciler:
         self._store, self._clock, self._roots, self._wake, self._lease = store, clock, roots, wake, lease
         self._pool = ThreadPoolExecutor(THREADS, "keepstep-do")
         self._observer = Observer(
-            store, groups, nodes, secrets, rules or Rules(), ranks_may_outlive_ray=ranks_may_outlive_ray, monotonic=monotonic
+            store,
+            groups,
+            nodes,
+            secrets,
+            rules or Rules(),
+            clock,
+            roots.folder_of,
+            ranks_may_outlive_ray=ranks_may_outlive_ray,
+            monotonic=monotonic,
         )
         self._executor = Executor(groups, lease.require, submit or self._pool.submit, wake, secrets, settle, with_user)
         self._node_pass, self._autoscaling = node_pass, Autoscaling(nodes, self._pool.submit)
@@ -95,6 +104,7 @@ class Reconciler:
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
         self._errors = 0
+        self._failed: set[str] = set()  # jobs for which the last pass could not make or save a decision
         self._passes, self._seconds, self._refused = 0, 0.0, 0
         self.last_pass_at: float | None = None  # Unix seconds at which the last complete pass had saved its decisions
 
@@ -143,10 +153,11 @@ class Reconciler:
 
     def _pass(self, fence: int) -> float:
         world = self._observer.world(fence, *self._executor.collect())
-        world = self._judge_nodes(world, fence)
+        world = self._judge_nodes(self._without_failed_reports(world), fence)
         now = self._clock.now()
         world = self._judge_costs(world, fence, now)
         decided = plan(world, now, self._roots)
+        self._failed = decided.broken.keys() - self._failed
         for job_id, error in decided.broken.items():
             self._errors += 1
             _log.error("%s", error, extra={"job": job_id})
@@ -159,6 +170,12 @@ class Reconciler:
         if conflicts or any(_moved(step, before[step.job.id], world) for step in done):
             return SOON_S
         return min(_pause(decided, now), IDLE_S if self._node_pass is None else NODES_S)
+
+    def _without_failed_reports(self, world: World) -> World:
+        """Decide without the report that may have caused a failure, so that no report can block a cancel, a limit or the bill."""
+        problem = "the server could not process it, and its log says why"
+        refused = {key: refuse_report(view, problem) for key, view in world.groups.items() if key[0] in self._failed}
+        return replace(world, groups=world.groups | refused)
 
     def _judge_nodes(self, world: World, fence: int) -> World:
         """Apply the node rules. If they fail, jobs go on with the wishes that are saved."""
@@ -201,6 +218,7 @@ class Reconciler:
                 raise
             except Exception:
                 self._errors += 1
+                self._failed.add(step.job.id)
                 _log.exception("a decision about this job cannot be saved; the next pass tries again", extra={"job": step.job.id})
         # One transaction for all, because the whole queue may have a new reason to wait.
         self._store.save_explanations([step.job for step in done if step.explanation_only], fence)

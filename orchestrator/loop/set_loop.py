@@ -204,4 +204,4 @@ class SetLoop:
 
 
 def _inherited(job: Job, warning: Event, now: float) -> Event:
-    return Event(job.id, now, warning.reason, f"in its best member, {warning.job_id}: {warning.message}")
+    return Event(job.id, now, warning.reason, f"in its best member, {warning.job_id}: {warning.message}", warning.source)

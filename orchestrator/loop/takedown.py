@@ -14,6 +14,7 @@ from orchestrator.core.group_spec import Roots
 from orchestrator.core.lifecycle import END_MARGIN_S, going_down, grace_of, taken_down
 from orchestrator.core.model import Attempt, GroupView, Job, Presence, World
 from orchestrator.core.plan import plan
+from orchestrator.core.report_validation import validate_views
 from orchestrator.core.states import AttemptState
 from orchestrator.errors import Conflict, Unavailable
 from orchestrator.ports import Clock, Groups, Store
@@ -57,6 +58,7 @@ def _decide_once(store: Store, groups: Groups, fence: int, now: float, roots: Ro
         views = groups.observe([(job.id, job.attempt) for job in jobs], None)
     except Unavailable:
         return {Presence.UNKNOWN}
+    views = validate_views(views, jobs, attempts, roots.folder_of, now)
     steps = plan(World(jobs, attempts, views, nodes=None), now, roots, book_all=True).steps
     try:
         for step in steps:

@@ -72,6 +72,8 @@ class CheckedStore:
         return saved
 
     def save_step(self, step: JobStep, fence: int) -> Job:
+        if step.attempt and (step.attempt.intake.problems or (step.attempt.meter and step.attempt.meter.was_overruled)):
+            raise Violation(f"the server believes an honest group: {step.attempt.intake.problems or step.attempt.meter}")
         if self._dice.fault(0.01):
             raise Unavailable("database is away")
         crash, self.crash = self.crash, ""

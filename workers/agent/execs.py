@@ -19,7 +19,7 @@ from io import FileIO
 
 from keepstep.client.limits import EXEC_LEASE_S as LEASE_S
 from keepstep.launcher.launcher import START_SCRIPT
-from keepstep.protocol.messages import MESSAGE_BYTES, ExecExited, Interrupt, StartExec, decode, encode
+from keepstep.protocol.messages import MESSAGE_BYTES, ExecExited, Interrupt, StartExec, decode_untrusted, encode
 from keepstep.rank.mask import EchoStream, Stream
 from workers.agent.rank_environment import exec_environment
 from workers.agent.ranks import Ranks
@@ -162,7 +162,7 @@ class _Exec:
         if self._exit_code is not None:
             return
         try:
-            self._exit_code = decode(self._link.recv(MESSAGE_BYTES), ExecExited).code
+            self._exit_code = decode_untrusted(self._link.recv(MESSAGE_BYTES), ExecExited).code
         except BlockingIOError:
             return
         except (OSError, ValueError):

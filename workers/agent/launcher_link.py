@@ -16,7 +16,7 @@ from pathlib import Path
 
 from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
-from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Order, Ready, Report, StartLauncher, decode, encode
+from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Order, Ready, Report, StartLauncher, decode_untrusted, encode
 from keepstep.protocol.node_files import NodeFiles
 from workers.agent.warm_launchers import ForkedLauncher, NotWarm, WarmLauncher
 from workers.preparation.runtime import Runtime
@@ -38,11 +38,13 @@ def _start_cold(runtime: Runtime, link: socket.socket, request: StartLauncher) -
 
 
 def read_report(data: bytes) -> Report:
-    """Decode a launcher's report. One of another version becomes the problem that prevents the start."""
+    """Decode a launcher's report. An invalid one, or one of another version, becomes the problem that prevents the start."""
     try:
-        return decode(data, Report)
+        return decode_untrusted(data, Report)
     except VersionMismatch as mismatch:
         return Ready(mismatch_text(agent=VERSION, job=mismatch.theirs))
+    except ValueError as error:
+        return Ready(f"its launcher sent an invalid message: {error}", bad_command=True)
 
 
 class LauncherLink:

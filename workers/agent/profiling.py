@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, read_rank_json
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.tracing import RESULT
 from workers.agent.ranks import Ranks
@@ -80,7 +80,7 @@ class Profiling:
                 return not board.trace_request
 
     def _store(self, profile: Profile, folder: Path) -> Profile:
-        steps, problem = json.loads((folder / RESULT).read_text())
+        steps, problem = read_rank_json(folder / RESULT, tuple[int | None, str | None])
         found = [(path, suffix) for suffix in SUFFIXES for path in folder.rglob(f"*{suffix.removesuffix('.gz')}")]
         if problem or not found:
             return self._failed(profile, problem or "the profiler wrote no trace. Check the rank's log, and the disk space on its node")

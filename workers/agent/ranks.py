@@ -25,6 +25,7 @@ from keepstep.launcher.translation import rank_command
 from keepstep.protocol import messages
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import notes
+from keepstep.protocol.sanitizing import cut_text
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.mask import Mask
 from keepstep.rank.program import parse_python
@@ -53,6 +54,7 @@ from workers.system.processes import end_group
 STOP_S = 10.0  # if the launcher has not ended its ranks by then, we kill it
 LOG_FLUSH_S = 5.0  # at shutdown, for storage to accept the last output
 MAX_EARLY_EXITS = 3
+NOTE_CHARACTERS = 4000
 
 
 class Ranks:
@@ -412,7 +414,11 @@ class Ranks:
         """Collect the notes of the ranks. Returns whether there are new ones."""
         new_notes = notes(self.shm, self._reported_notes)
         self._reported_notes |= new_notes.keys()
-        self.notes += [(rank, reason, self.mask.text(text)) for rank, reason, text in new_notes.values()]
+        self.notes += [(rank, reason, cut_text(self.mask.text(text), NOTE_CHARACTERS)) for rank, reason, text in new_notes.values()]
+        for number, problem in ((number, rank.problem) for number, rank in self._ranks.items() if rank.problem):
+            text = f"values of rank {number} were left out, because {problem}. Report steps and metrics only with `run.step`"
+            if (note := (number, EventReason.RECORD_INCOMPLETE, text)) not in self.notes:
+                self.notes.append(note)
         return bool(new_notes)
 
     def training_board(self, number: int) -> StatusPage | None:

@@ -15,8 +15,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.protocol.messages import CheckRestore, Order, RestoreChecked, decode
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.messages import CheckRestore, Order, RestoreChecked, decode_untrusted
+from keepstep.protocol.node_files import NodeFiles, read_rank_file
 from workers.checkpoint.catalog import problem_of
 from workers.checkpoint.trial import Tried, try_share
 from workers.contract.agent_messages import CheckpointProblem, RestoreTestResult, Unfit
@@ -66,7 +66,7 @@ class RestoreTester:
         self._send(CheckRestore(limit_s))
         await over
         try:
-            checked = decode(self._files.restore_result().read_bytes(), RestoreChecked)
+            checked = decode_untrusted(read_rank_file(self._files.restore_result()), RestoreChecked)
         except (OSError, ValueError):  # the child was killed
             return None
         return RestoreTestResult(0.0, checked.problem, damaged=checked.problem is not None, compared=tried.compared)

@@ -32,7 +32,7 @@ from keepstep.protocol.messages import (
     LauncherRefused,
     Message,
     StartLauncher,
-    decode,
+    decode_untrusted,
     encode,
 )
 from workers.agent.rank_environment import node_environment
@@ -102,7 +102,7 @@ class ForkedLauncher:
             self._code = -signal.SIGKILL
             with self._reaper, contextlib.suppress(OSError, ValueError):
                 self._reaper.settimeout(timeout)
-                self._code = decode(self._reaper.recv(MESSAGE_BYTES), LauncherExited).code
+                self._code = decode_untrusted(self._reaper.recv(MESSAGE_BYTES), LauncherExited).code
         return self._code
 
 
@@ -214,7 +214,7 @@ async def _forked(connection: socket.socket) -> LauncherForked:
     """Wait for a warm launcher's answer. Raises NotWarm."""
     data = await asyncio.get_running_loop().sock_recv(connection, MESSAGE_BYTES)
     try:
-        answer = decode(data, Message) if data else None
+        answer = decode_untrusted(data, Message) if data else None
     except VersionMismatch:
         raise NotWarm("the warm launcher runs another version of KeepStep") from None
     match answer:

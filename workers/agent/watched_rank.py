@@ -32,10 +32,14 @@ class WatchedRank:
     board: StatusPage | None = None
     signs: Signs = field(default_factory=Signs)
     counted_page: StatusPage | None = None
+    problem: str | None = None  # the first invalid value on its status page
 
     def read_board(self) -> None:
         """Update the report from the status page."""
         report = self.report
+        if any(page and page.is_truncated for page in (self.board, self.counted_page)):
+            self.board = self.counted_page = None
+            self.problem = self.problem or "its status page was truncated"
         if self.board is None:
             with contextlib.suppress(OSError, ValueError):
                 self.board = StatusPage.open(NodeFiles(self.shm).status_page(report.rank))
@@ -44,7 +48,9 @@ class WatchedRank:
         try:
             board = self.board.read()
         except ValueError:  # the script has overwritten it; a rank without a status page counts as silent
+            self.problem = self.problem or "a step, a phase or a time is impossible"
             return
+        self.problem = self.problem or board.problem
         if board.generation != report.generation:
             self.board = None
             return

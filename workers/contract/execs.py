@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from keepstep.protocol.messages import ExitCode
+
 CHUNK_BYTES = 32 * 1024  # of each stream in one message; Ray would move larger ones through its object store
 WAIT_S = 1.0  # for output, or for room for input; then the call returns, and the client calls again
 
@@ -44,4 +46,4 @@ class ExecOutput:
     number: int
     stdout: bytes = b""
     stderr: bytes = b""
-    exit_code: int | None = None
+    exit_code: ExitCode | None = None

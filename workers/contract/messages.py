@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from typing import Annotated
 
 from keepstep.protocol.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
+from keepstep.protocol.sanitizing import Limits, Metric
 from keepstep.rank.roles import serves
 from keepstep.reasons import Reason
 from workers.contract.names import short_id
@@ -16,6 +18,11 @@ from workers.contract.timesheet import Timesheet
 
 SCHEMA = 3  # a node of schema 1 would ignore a job's runtime, inputs and outputs
 VACATES_SINCE = 3  # older coordinators ignore ``Vacate``
+
+# The server holds each field of a report to its type. ``sanitizing`` has the limits of those that declare none.
+Serial = Annotated[int, Limits(2**63 - 1)]
+ShortText = Annotated[str, Limits(1000)]
+_RECORDS = Limits(1000)
 
 
 class StaleServer(Exception):
@@ -158,7 +165,7 @@ class Failure:
 
     at: float  # Unix time, seconds
     kind: FailureClass
-    cause: str
+    cause: ShortText
     signature: str
     step: int | None
     is_drill: bool = False
@@ -274,7 +281,9 @@ class Incident:
     resumed_step: int | None = None
     lost_steps: int | None = None
     restored_from: Source = Source.NONE
-    phases_ms: dict[str, float] = field(default_factory=dict)  # detect, stop, launch, load, restore, first_step
+    phases_ms: Annotated[dict[ShortText, float], Limits(20)] = field(
+        default_factory=dict
+    )  # detect, stop, launch, load, restore, first_step
     recovery_seconds: float | None = None  # until the first new step; without reported steps, until the launch
     recovered_at: float | None = None
     number: int = 0  # counts the attempt's restarts of single ranks, from 1; 0: the failure ended the generation
@@ -298,7 +307,7 @@ TERM_NUMBERS = 1_000_000_000  # report and event numbers per coordinator term
 class GroupEvent:
     """An event for users. ``seq`` starts at term * TERM_NUMBERS for each coordinator and grows by one."""
 
-    seq: int
+    seq: Serial
     at: float
     reason: str  # stable CamelCase token
     message: str
@@ -354,7 +363,7 @@ class GroupReport:
 
     job_id: str
     attempt: int
-    version: int
+    version: Serial
     generation: int
     phase: GroupPhase
     reason: str  # of the outcome; empty until then
@@ -364,13 +373,13 @@ class GroupReport:
     best_step: int | None = None
     counted_step: int | None = None  # see ``Group``
     longest_pause: float = 0.0  # longest harmless time between two steps, seconds
-    metrics: dict[str, float] = field(default_factory=dict)  # newest metrics of rank 0
-    failures: tuple[Failure, ...] = ()
-    incidents: tuple[Incident, ...] = ()
-    events: tuple[GroupEvent, ...] = ()
-    checkpoints: tuple[CheckpointRecord, ...] = ()
-    pruned: tuple[str, ...] = ()  # URLs of removed checkpoints
-    checks: tuple[CheckpointCheck, ...] = ()  # oldest first, including checkpoints of earlier attempts
+    metrics: Annotated[dict[ShortText, Metric], _RECORDS] = field(default_factory=dict)  # newest metrics of rank 0
+    failures: Annotated[tuple[Failure, ...], Limits(10_000)] = ()
+    incidents: Annotated[tuple[Incident, ...], Limits(200)] = ()
+    events: Annotated[tuple[GroupEvent, ...], _RECORDS] = ()
+    checkpoints: Annotated[tuple[CheckpointRecord, ...], _RECORDS] = ()
+    pruned: Annotated[tuple[str, ...], _RECORDS] = ()  # URLs of removed checkpoints
+    checks: Annotated[tuple[CheckpointCheck, ...], _RECORDS] = ()  # oldest first, including checkpoints of earlier attempts
     saving: SaveProgress | None = None  # all nodes together
     started_at: float | None = None  # first time RUNNING
     resumed_step: int | None = None  # restored step of the newest generation

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import Annotated
+
+from keepstep.protocol.sanitizing import LATEST_TIME, Limits
+
+Seconds = Annotated[float, Limits(LATEST_TIME)]
 
 
 class Bucket(StrEnum):
@@ -41,10 +46,10 @@ class Timesheet:
     A coordinator that takes over recomputes the time since its state was saved. So settled values can briefly fall, or shift a little.
     """
 
-    settled: dict[Bucket, float] = field(default_factory=dict)
+    settled: dict[Bucket, Seconds] = field(default_factory=dict)
     pending: Bucket = Bucket.STARTUP
-    pending_s: float = 0.0
-    age_s: float = 0.0
+    pending_s: Seconds = 0.0
+    age_s: Seconds = 0.0
     steps: int = 0
     opened_at: float = field(default=0.0, compare=False)  # that start, on the node's clock; it changes if all saved state was lost
     drill_s: float = 0.0  # the part of the settled recovery and repeated steps that drills caused

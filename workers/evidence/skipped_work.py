@@ -6,11 +6,10 @@ Each rank records where it called ``run.step()``. If it dies long after a step, 
 from __future__ import annotations
 
 import contextlib
-import json
 from collections.abc import Sequence
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, read_rank_json
 from keepstep.protocol.report import RankPhase
 from keepstep.rank.loops import work_after
 from workers.contract.messages import RankReport
@@ -29,11 +28,11 @@ def unrepeated_work(shm: Path, rank: RankReport, frames: Sequence[str] | None) -
     if soon and rank.phase is not RankPhase.PAUSED:
         return None
     with contextlib.suppress(OSError, ValueError, SyntaxError, RecursionError):
-        for name, line in json.loads(NodeFiles(shm).step_calls(rank.rank).read_text()):
+        for name, line in read_rank_json(NodeFiles(shm).step_calls(rank.rank), list[tuple[str, int]]):
             source = Path(name)
-            if source.stat().st_size > MAX_SOURCE_BYTES:
+            if not source.is_file() or source.stat().st_size > MAX_SOURCE_BYTES:
                 return None
-            work, ends_in_loop = work_after(source.read_text(errors="replace"), int(line))
+            work, ends_in_loop = work_after(source.read_text(errors="replace"), line)
             for first, last in work:
                 if frames is None or any(f"({source.name}:{at})" in frame for at in range(first, last + 1) for frame in frames):
                     return f"{source.name}:{first}"

@@ -46,7 +46,7 @@ def job_answer(job: Job, warnings: Sequence[Event], folder: str, forecast: CostF
         unreachable_since=utc_or_none(job.unreachable_since), checkpoint_progress=_progress(job),
         rank_loss=rank_loss, node_loss=node_loss, cost_stop=_cost_stop(forecast), next_step=advise_after_failure(job),
         estimated_end_at=utc_or_none(estimate_stop_time(job, forecast, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),
-        chosen=chosen_values(job.spec, job.chosen), caveat=job.spec.caveat,
+        chosen=chosen_values(job.spec, job.chosen), caveat=job.spec.caveat, message_source=job.message_source,
     )  # fmt: skip
 
 

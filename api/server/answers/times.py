@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+from keepstep.protocol.sanitizing import LATEST_TIME
+
 
 def utc(at: float) -> str:
     """Format Unix seconds as ISO 8601 in UTC, with milliseconds and Z."""
+    at = min(at, LATEST_TIME)  # release 0.2 stored any time that a job reported
     return datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 

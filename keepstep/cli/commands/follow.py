@@ -113,7 +113,7 @@ def _print(event: StreamEvent, screen: _Screen, as_json: bool, ended: Job | None
     elif event.kind == "log":
         screen.show(event.data["rank"], event.data["generation"], event.data.get("at"), event.data["text"])
     elif event.kind == "job":
-        show.remark(f"--- {event.data['id']} {event.data['state']}: {event.data['message'] or event.data['reason']}")
+        show.remark(f"--- {event.data['id']} {event.data['state']}: {show.format_message(event.data) or event.data['reason']}")
     elif event.kind == "end":
         screen.log.end()
         if ended is not None:
@@ -125,5 +125,5 @@ def _print_event(event: StreamEvent, as_json: bool) -> None:
     if as_json:
         show.as_json({"event": event.kind, **data})
     elif event.kind == "event":
-        show.line(f"{show.when(data['at'])}  {data['reason']}: {data['message']}")
+        show.line(f"{show.when(data['at'])}  {show.format_event(data)}")
     sys.stdout.flush()

@@ -24,8 +24,8 @@ def job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str
     facts = [
         ("job", f"{job['name']} ({job['id']})"),
         ("state", job["state"]),
-        ("reason", ": ".join(filter(None, (job["reason"], job["message"])))),
-        *(("warning", f"{warning['reason']}: {warning['message']}") for warning in job["warnings"]),
+        ("reason", ": ".join(filter(None, (job["reason"], show.format_message(job))))),
+        *(("warning", show.format_event(warning)) for warning in job["warnings"]),
         *_progress(job, ranks),
         *_times(job),
         ("nodes", _nodes(job, ranks)),

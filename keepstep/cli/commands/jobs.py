@@ -366,7 +366,7 @@ def _report(found: Job, done: str, already: str | None, as_json: bool) -> None:
     if as_json:
         show.as_json(found)
     elif found["state"] == already:
-        show.line(f"{found['id']} {found['state']}: {found['message']}")
+        show.line(f"{found['id']} {found['state']}: {show.format_message(found)}")
     else:
         show.line(f"{found['id']}: {done} {found['state']}")
 
@@ -404,7 +404,7 @@ def _wait(client: Client, job: str | Job, timeout: float | None, as_json: bool, 
     if as_json:
         show.as_json(found)
     elif not quiet or found["state"] != "SUCCEEDED" or found["warnings"]:
-        show.line(f"{found['id']} {found['state']}: {found['message']}")
+        show.line(f"{found['id']} {found['state']}: {show.format_message(found)}")
         sys.stdout.flush()  # keeps the order if both streams go to one file
         show.closing_remarks(found)
     raise typer.Exit(show.EXIT_CODES[found["state"]])
@@ -412,7 +412,7 @@ def _wait(client: Client, job: str | Job, timeout: float | None, as_json: bool, 
 
 def _remark_suspended(job: Job) -> None:
     if job["state"] == "SUSPENDED" and job["reason"] != "Suspended":
-        show.remark(f"{job['id']} is {job['message']}; still waiting")
+        show.remark(f"{job['id']} is {show.format_message(job)}; still waiting")
     elif job["state"] == "SUSPENDED":
         show.remark(f"{job['id']} is suspended; still waiting. Continue it with `keepstep resume`, or end it with `keepstep cancel`")
 

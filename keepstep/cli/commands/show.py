@@ -9,12 +9,13 @@ import csv
 import json
 import os
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, TextIO
 
 from keepstep.cli.layout import GAP, INDENT, Table, fitting, longest_word, wrapped
 from keepstep.cli.terminal import RESET, own, visible
+from keepstep.reasons import CONTROL, mark_source
 from keepstep.units import format_duration
 
 if TYPE_CHECKING:
@@ -179,7 +180,7 @@ def size(count: int) -> str:
 def closing_remarks(job: Job) -> None:
     """Print the warnings of an ended job to stderr, and then what to do next."""
     for warning in job["warnings"]:
-        remark(f"warning: {warning['reason']}: {warning['message']}")
+        remark(f"warning: {format_event(warning)}")
     if job.get("next_step"):  # an older server gives none
         remark(f"next step: {job['next_step']}")
 
@@ -192,3 +193,11 @@ def upload(summary: dict[str, Any]) -> None:
         remark(f"left out: {item['path']}, {'at least ' if item['at_least'] else ''}{size(item['bytes'])}: {item['rule']}")
     if (more := summary["left_out_count"] - MAX_LEFT_OUT) > 0:
         remark(f"left out: {more} more")
+
+
+def format_event(event: Mapping[str, Any]) -> str:
+    return f"{event['reason']}: {mark_source(event['message'], event['source'])}"
+
+
+def format_message(job: Mapping[str, Any]) -> str:
+    return mark_source(job["message"], job.get("message_source", CONTROL))  # an older server sends none

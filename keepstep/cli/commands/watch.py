@@ -13,6 +13,7 @@ from keepstep.cli.commands.follow import follow as follow_log
 from keepstep.cli.commands.follow import follow_events, in_time_order, local_time
 from keepstep.cli.commands.options import AsJson, JobRef, Rank, StateDir, connect
 from keepstep.cli.terminal import Log
+from keepstep.reasons import mark_source
 from keepstep.units import format_duration
 
 LINE_TIME = re.compile(r"^\d\S+Z", re.MULTILINE)
@@ -59,7 +60,7 @@ def logs(
         empty = empty and not chunk
     log.end()
     if empty and tail != 0:
-        show.remark(f"no output found; {found['id']} is {found['state']}: {found['message'] or found['reason']}")
+        show.remark(f"no output found; {found['id']} is {found['state']}: {show.format_message(found) or found['reason']}")
     elif found["restarts"] and generation is None and found["state"] != "SUCCEEDED":
         show.remark(f"this job has restarted, so errors above may be old; see `keepstep incidents {found['id']}`")
 
@@ -89,7 +90,7 @@ def events(
     else:
         show.table(
             ["AT", "REASON", "GEN", "MESSAGE"],
-            [[show.when(e["at"]), e["reason"], e["generation"], e["message"]] for e in in_time_order(items)],
+            [[show.when(e["at"]), e["reason"], e["generation"], mark_source(e["message"], e["source"])] for e in in_time_order(items)],
         )
 
 
@@ -106,19 +107,19 @@ def incidents(job: JobRef, stacks: Stacks = False, as_json: AsJson = False, stat
         ["AT", "CAUSE", "CLASS", "RANK", "ACTION", "LOST", "FROM", "TOOK", "MESSAGE"],
         [
             [show.when(i["at"]), i["cause"], i["class"], i["blamed_rank"], i["action"], "unknown" if i["warnings"] else i["lost_steps"],
-             i["restored_from"], format_duration(i["recovery_seconds"]), i["message"]]
+             i["restored_from"], format_duration(i["recovery_seconds"]), mark_source(i["message"])]
             for i in items
         ],
         ("RANK", "LOST", "TOOK", "ACTION", "FROM", "MESSAGE", "CLASS"),
     )  # fmt: skip
     if items and "MESSAGE" not in shown:
         print()
-        show.line(f"Newest: {items[-1]['message']}")
+        show.line(f"Newest: {mark_source(items[-1]['message'])}")
         if len(items) > 1:
             show.line("`keepstep events JOB` describes the earlier ones.")
     for incident in [i for i in items if i.get("advice")][-1:]:  # an older server gives none
         show.line(f"After the failure in generation {incident['generation']}: {incident['advice']}")
-    for text in dict.fromkeys(f"{warning['reason']}: {warning['message']}" for i in items for warning in i["warnings"]):
+    for text in dict.fromkeys(show.format_event(warning) for i in items for warning in i["warnings"]):
         show.line(text)
     for incident in items if stacks else []:
         for rank, text in incident["stacks"].items():
@@ -135,7 +136,7 @@ def attempts(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -
             ["ATTEMPT", "STATE", "OUTCOME", "NODES", "CREATED", "ENDED", "MESSAGE"],
             [
                 [a["attempt"], a["state"], a["outcome"], [n["name"] for n in a["nodes"]], show.when(a["created_at"]),
-                 show.when(a["ended_at"]), a["message"]]
+                 show.when(a["ended_at"]), mark_source(a["message"])]
                 for a in items
             ],
         )  # fmt: skip

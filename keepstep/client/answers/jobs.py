@@ -63,6 +63,7 @@ class Event(TypedDict):
     """What happened, as a stable code for programs."""
     message: str
     source: str
+    """`control` if only the server wrote the message. `attempt-N` if all or a part of it comes from the job, which can write anything."""
     attempt: int | None
     generation: int | None
     rank: int | None
@@ -108,6 +109,8 @@ class Job(TypedDict):
     """Why the job is in this state, as a stable code for programs."""
     message: str
     """Why the job is in this state, as a sentence."""
+    message_source: str
+    """Who wrote `message`, like the `source` of an event."""
     next_step: str | None
     """What to do after a failure that the submitter can repair. It ends with the command to run. null for all other jobs."""
     warnings: list[Event]

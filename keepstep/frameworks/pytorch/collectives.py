@@ -16,16 +16,36 @@ import threading
 import time
 import uuid
 from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_whole
 
 ANSWER_S = 0.5
 STILL_S = 1.0  # NCCL's watchdog notices the end of a collective within 0.1 s
 RECORDERS = ("_dump_nccl_trace_json", "_dump_xccl_trace_json", "_dump_fr_trace_json")  # a build has some; the last serves gloo and others
 THREAD = "keepstep-collectives"
 Json = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class PendingCollective:
+    name: str
+    group: str
+    number: int
+    started: bool
+    elements: int
+
+
+@dataclass(frozen=True)
+class CollectiveAnswer:
+    """What an agent accepts from a rank."""
+
+    asked: str
+    still_s: float
+    entered: dict[str, int] = field(default_factory=dict)
+    pending: PendingCollective | None = None
 
 
 def answer_questions(shm: Path, rank: int) -> None:
@@ -110,8 +130,8 @@ def ask_ranks(shm: Path, ranks: Collection[int]) -> dict[int, Json]:
     while len(found) < len(asked) and time.monotonic() < deadline:
         time.sleep(0.01)
         for rank in asked - found.keys():
-            with contextlib.suppress(OSError, ValueError, TypeError):  # release 0.1 answers with a list
-                answer = json.loads(NodeFiles(shm).collective_answer(rank).read_text())
+            with contextlib.suppress(OSError, ValueError):  # release 0.1 answers with a list
+                answer = asdict(read_rank_json(NodeFiles(shm).collective_answer(rank), CollectiveAnswer))
                 found |= {rank: answer} if answer["asked"] == token else {}
     return found
 

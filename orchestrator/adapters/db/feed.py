@@ -35,7 +35,7 @@ class SqlFeed:
         events = _newest(of_jobs, EVENTS, limit + 1, last).subquery()  # join afterwards, so that an index provides the order
         with reading(self._engine) as connection:
             named = connection.execute(select(events, JOBS.c.name, JOBS.c.state).join(JOBS, JOBS.c.id == events.c.job_id))
-            items = [FeedItem(e.id, e.at, e.reason, e.message, e.name, e.job_id, JobState(e.state)) for e in named]
+            items = [FeedItem(e.id, e.at, e.reason, e.message, e.name, e.job_id, JobState(e.state), source=e.source) for e in named]
             found = connection.execute(_newest(of_nodes, NODE_EVENTS, limit + 1, last))
             items += [FeedItem(e.id, e.at, e.reason, e.message, e.node, actor=e.actor) for e in found]
         items.sort(key=_key, reverse=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, Engine, Select, Subquery, case, func, insert, select, union_all
+from sqlalchemy import ColumnElement, Connection, Double, Engine, Select, Subquery, case, func, insert, select, union_all
 
 from keepstep.reasons import Reason
 from orchestrator.adapters.db.engine import reading
@@ -52,8 +52,8 @@ def figures(engine: Engine) -> JobMetrics:
     waits = _with_deleted(_WAITS, select(PAST_JOBS.c.queue_wait, PAST_JOBS.c.start))
     past = PAST_FAILURES.c
     every = _with_deleted(_FAILURES, select(past.cause, past.kind, past.recovery_seconds, past.lost_steps))
-    recoveries = (
-        select(every.c.cause, func.sum(every.c.lost_steps), *_spread(every.c.recovery_seconds, RECOVERY_S))
+    recoveries = (  # in SQLite, a sum of integers can overflow
+        select(every.c.cause, func.sum(every.c.lost_steps.cast(Double)), *_spread(every.c.recovery_seconds, RECOVERY_S))
         .where(every.c.recovery_seconds.is_not(None))
         .group_by(every.c.cause)
     )

@@ -5,7 +5,8 @@ Characters that a database rejects (NUL, lone surrogates) are stored as escapes,
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+import logging
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict, is_dataclass
 from functools import cache, lru_cache
 from typing import Any, TypeVar
@@ -14,16 +15,20 @@ from pydantic import TypeAdapter
 from pydantic_core import PydanticSerializationError, from_json, to_json
 from sqlalchemy import Table
 
+from keepstep.protocol.sanitizing import escape_text
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_values import STORED
 from orchestrator.errors import Unreadable
 from workers.contract.messages import Incident, RankReport
 
+_log = logging.getLogger(__name__)
 T = TypeVar("T")
 _ADAPTERS: dict[type, TypeAdapter[Any]] = {cls: TypeAdapter(cls) for cls in (Job, Attempt, Event, Incident, Checkpoint)}
 _RANKS = TypeAdapter(tuple[RankReport, ...])
 MANY_RANKS = 250_000  # characters; about 256 ranks
+# Release 0.2 stored these columns as a job reported them. Their empty values stand in for unreadable ones.
+_REPORTED = {"metrics": "{}", "failures": "[]", "open_incidents": "[]", "saving": "null", "pace": "{}", "ranks": "[]"}
 
 
 def row(table: Table, value: Any, names: Collection[str] | None = None) -> dict[str, Any]:
@@ -35,7 +40,33 @@ def row(table: Table, value: Any, names: Collection[str] | None = None) -> dict[
 
 
 def value(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
-    """Return the ``cls`` that is stored in ``columns``. Raises Unreadable if they do not fit."""
+    """Return the ``cls`` that is stored in ``columns``. Raises Unreadable if they do not fit, unless a job's report is to blame."""
+    try:
+        return _parse_row(cls, table, columns)
+    except Unreadable as error:
+        repaired = {name: _REPORTED.get(name, item) for name, item in columns.items()}
+        loaded = _parse_row(cls, table, repaired)
+        for name in _REPORTED.keys() & columns.keys():
+            try:
+                loaded = _parse_row(cls, table, repaired | {name: columns[name]})
+                repaired[name] = columns[name]
+            except Unreadable:
+                _warn_once(error.job_id, name)
+        return loaded
+
+
+@lru_cache(maxsize=1000)
+def _warn_once(job_id: str, column: str) -> None:
+    _log.warning("the job has reported invalid %s, so KeepStep leaves them out", column, extra={"job": job_id})
+
+
+def require_readable(cls: type, table: Table, records: Iterable[Any]) -> None:
+    """Raise Unreadable if the row of one of the ``records`` could not be read back whole."""
+    for record in records:
+        _parse_row(cls, table, row(table, record))
+
+
+def _parse_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
     try:
         loaded: T = _ADAPTERS[cls].validate_python(fields(table, columns))
     except ValueError as error:
@@ -57,12 +88,7 @@ def _columns(table: Table) -> dict[str, bool]:
 
 def clean(item: Any) -> Any:
     """Return ``item`` with all characters escaped that a text column cannot hold."""
-    if not isinstance(item, str):
-        return item
-    text = str(item)
-    if text.isascii() and "\0" not in text:
-        return text
-    return text.encode("utf-8", "backslashreplace").decode().replace("\0", "\\x00")
+    return escape_text(str(item)) if isinstance(item, str) else item
 
 
 def encoded(item: Any) -> str:

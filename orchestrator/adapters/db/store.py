@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from secrets import token_hex
 
 from pydantic_core import to_json
@@ -30,7 +31,7 @@ from orchestrator.adapters.db.people import SqlPeople
 from orchestrator.adapters.db.projects import SqlProjects
 from orchestrator.adapters.db.queries import FINAL_STATES, OPEN_STATES, JobQueries
 from orchestrator.adapters.db.references import SqlReferences, find_job_dependents, lock_jobs, lock_sources
-from orchestrator.adapters.db.rows import clean, row, value
+from orchestrator.adapters.db.rows import clean, require_readable, row, value
 from orchestrator.adapters.db.sets import SqlSets, active_set_with, take_over_members
 from orchestrator.adapters.db.statements import (
     guarded,
@@ -46,14 +47,14 @@ from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, IDEMP
 from orchestrator.adapters.db.user_usage import SqlStoredBytes, enforce_user_limits
 from orchestrator.adapters.db.write_probe import WriteProbe
 from orchestrator.core.actions import JobStep
-from orchestrator.core.model import Attempt, Event, Job
+from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.notices import about_job, preemptions
 from orchestrator.core.references import DataReference, DependentJob, list_named_references
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.user_limits import UserLimits
 from orchestrator.errors import KeyReused, Refused, Unreadable
 from orchestrator.principal import SERVER, Principal
-from workers.contract.messages import CheckpointCheck, CheckpointRecord
+from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
 
 _log = logging.getLogger(__name__)
 
@@ -76,7 +77,7 @@ _FIXED = (
     "references_recorded",
 )
 _OF_OTHERS = ("cost_limit", "stop_at")
-_EXPLANATION = ("reason", "message", "estimated_start_at", "look_again_at", "turn", "pause")
+_EXPLANATION = ("reason", "message", "message_source", "estimated_start_at", "look_again_at", "turn", "pause")
 _BESIDES_RANKS = tuple(column.name for column in ATTEMPTS.columns if column.name not in ("job_id", "number", "ranks"))
 
 # This runs often, and building a statement takes longer than running it.
@@ -188,10 +189,12 @@ class SqlStore(JobQueries):
     def save_step(self, step: JobStep, fence: int) -> Job:
         """Save one decision and return the job with its new version. ``fence`` belongs to the server that decided.
 
-        Raises Conflict if the job has changed since ``step.job.version``, LeaseLost if another server took over.
+        Raises Conflict if the job has changed since ``step.job.version``, LeaseLost if another server took over, and Unreadable
+        if a record could not be read back.
         """
         if not step.changed:
             return step.job
+        _require_readable(step)
         status = tuple(name for name in JOBS.columns.keys() if name not in _FIXED + _INTENT + _OF_OTHERS)  # noqa: SIM118
         with writing(self._engine) as connection:
             guard(connection, fence)
@@ -266,6 +269,7 @@ class SqlStore(JobQueries):
 
     def relist(self, job_id: str, new: Sequence[CheckpointRecord], gone: Collection[str]) -> None:
         """Add ``new`` checkpoints (oldest first) to the job's list, and remove those whose URLs are in ``gone``."""
+        require_readable(Checkpoint, CHECKPOINTS, new)
         newest = max((record.step for record in new), default=0)
         mine = JOBS.c.id == clean(job_id)
         later = or_(JOBS.c.checkpoint_step.is_(None), JOBS.c.checkpoint_step < newest)
@@ -339,6 +343,15 @@ class SqlStore(JobQueries):
     def writable(self) -> bool:
         """Return whether the database accepted a write within the last second."""
         return self._write_probe.writable()
+
+
+def _require_readable(step: JobStep) -> None:
+    require_readable(Job, JOBS, [step.job])
+    if step.attempt is not None:
+        require_readable(Attempt, ATTEMPTS, [replace(step.attempt, ranks=()) if step.same_ranks else step.attempt])
+    require_readable(Event, EVENTS, step.events)
+    require_readable(Incident, INCIDENTS, step.incidents)
+    require_readable(Checkpoint, CHECKPOINTS, step.checkpoints)
 
 
 def _save_attempt(connection: Connection, attempt: Attempt, same_ranks: bool) -> None:

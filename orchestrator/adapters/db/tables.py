@@ -119,6 +119,7 @@ JOBS = Table(
     _number("stop_at", null=True),
     _added_json("chosen", "[]"),
     Column("references_recorded", Boolean, nullable=False, server_default=false(), index=True),  # servers of 0.2 record none
+    Column("message_source", Text, nullable=False, server_default="control"),
     Index(None, "kind", "state"),
     Index(None, "member_of", "state", "created_at", "id", "name"),  # lists leave members out
     Index(None, "member_of", "ended_at", "id"),
@@ -196,6 +197,7 @@ ATTEMPTS = Table(
     _number("prior_best_step", null=True),
     _json("ranks"),
     _json("meter"),
+    _added_json("intake", "{}"),
     _text("outcome", null=True),
     _text("reason"),
     _text("message"),

@@ -1,8 +1,8 @@
 """Adds the time that a job has used to the decision about it, so that both are saved together. PURE.
 
 Invariants
-- The coordinator's timesheet has the last word. Without one, only time in which this server watched the group counts. So neither a jump of
-  the clock nor a server that was down can invent hours.
+- The coordinator's timesheet counts, unless it claims far less than servers have watched, or more than can have passed. Without one, only
+  time in which this server watched the group counts. So neither a jump of the clock nor a server that was down can invent hours.
 - The meter stops when the attempt's outcome is known. Only the timesheet that the attempt left in storage can still correct it.
 """
 
@@ -11,12 +11,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from keepstep.reasons import EventReason
 from orchestrator.core.actions import JobStep
 from orchestrator.core.gpu_use import IDLE_AFTER_S, warn_of_idle_gpus
 from orchestrator.core.ledger.idle import Labels
 from orchestrator.core.ledger.periods import HOUR, TINY_S, Meter, Period, Share, Waits, added, fill, split_work, stretch, without
 from orchestrator.core.lost_attempts import ON_PURPOSE
-from orchestrator.core.model import Attempt, GroupView, IdleGpus, Job, Node
+from orchestrator.core.model import Attempt, Event, GroupView, IdleGpus, Job, Node, Presence
+from orchestrator.core.report_validation import CLOCK_SKEW_S
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.core.unsaved_work import with_lost_work
 from orchestrator.core.without_group import waiting_since
@@ -28,6 +30,7 @@ POST_S = 5.0  # while a job just trains, its periods may lag this far behind its
 UNWATCHED_START_S = 15.0  # the most that counts for starting a coordinator while no server watches
 GUESS_S = 6 * HOUR  # older guesses of a coordinator become final, so that few periods stay open
 DRIFT_S = 300.0  # how far an honest timesheet from storage may disagree with the server
+SHORTFALL_S, SHORTFALL_SHARE = 60.0, 0.001  # by which an honest timesheet may lag behind the watched time: slow reports, slow clocks
 LARGEST = 2**53  # number in such a timesheet
 HOLDING = (AttemptState.PLANNED, AttemptState.ACTIVE, AttemptState.ENDING)
 
@@ -65,6 +68,9 @@ def book(
     if idle and not meter.had_idle_gpus:
         meter = replace(meter, had_idle_gpus=True)
         step = replace(step, events=(*step.events, warn_of_idle_gpus(before, idle, now)))
+    if meter.was_overruled and before.meter and not before.meter.was_overruled:
+        text = f"the times that attempt {attempt.number} reports contradict the server's clock, so it pays for the time that the server saw"
+        step = replace(step, events=(*step.events, Event(job.id, now, str(EventReason.RECORD_INCOMPLETE), text, attempt=attempt.number)))
     routine = not step.events and attempt.state is before.state and same_nodes
     if routine and not at_once and abs(attempt.created_at + meter.held_s - meter.open[-1].end) < POST_S:
         return replace(step, attempt=replace(attempt, meter=meter), changed=True)
@@ -78,13 +84,13 @@ def book(
 def book_late(attempt: Attempt, sheet: Timesheet, ended_by: float) -> tuple[Attempt, tuple[Period, ...]]:
     """Correct an attempt that seemed lost, but had ended and left ``sheet`` in storage. Return it and its changed periods.
 
-    The job can forge that file. So a sheet is ignored if it takes back settled time, or runs past ``ended_by`` (Unix seconds)."""
+    The job can forge that file. So a sheet is ignored if it takes back settled or watched time, or runs past ``ended_by``."""
     numbers = (*sheet.settled.values(), sheet.pending_s, sheet.age_s, sheet.steps, sheet.opened_at)
     if (meter := attempt.meter) is None or not all(-TINY_S <= number <= LARGEST for number in numbers):
         return attempt, ()
     corrected = _adopt(meter, sheet, attempt.created_at)
     settled_s = meter.held_s - meter.unreported_s - (meter.sheet or Timesheet()).pending_s
-    if not settled_s - DRIFT_S <= corrected.held_s <= ended_by - attempt.created_at + DRIFT_S:
+    if _falls_short(corrected) or not settled_s - DRIFT_S <= corrected.held_s <= ended_by - attempt.created_at + DRIFT_S:
         return attempt, ()
     return _post(attempt, corrected, meter.open[-1].shares)
 
@@ -150,11 +156,23 @@ def _read(meter: Meter, attempt: Attempt, view: GroupView, now: float) -> Meter:
     """Advance the meter to ``now``."""
     gone_s = view.absence.for_s if view.absence is not None and attempt.state is not AttemptState.PLANNED else 0.0
     watched_s = view.watched_s - meter.watched_s if view.watched_s >= meter.watched_s else view.watched_s  # else it began again
-    unreported_s = meter.unreported_s + max(0.0, min(now - meter.read_at, watched_s) - gone_s)
-    meter, report = replace(meter, read_at=now, unreported_s=unreported_s, watched_s=view.watched_s), view.report
+    new_s = max(0.0, min(now - meter.read_at, watched_s) - gone_s)
+    exists = view.presence in (Presence.PRESENT, Presence.SILENT)
+    observed_s = meter.observed_s + new_s if exists else meter.observed_s
+    meter = replace(meter, read_at=now, unreported_s=meter.unreported_s + new_s, watched_s=view.watched_s, observed_s=observed_s)
+    report = view.report
     if report is None or report.timesheet is None or (report.version < attempt.report_version and report.outcome is None):
         return meter
-    return _adopt(meter, report.timesheet, attempt.created_at)
+    adopted = _adopt(meter, report.timesheet, attempt.created_at)
+    if adopted.held_s > max(now - attempt.created_at, observed_s) + CLOCK_SKEW_S:
+        return replace(meter, was_overruled=True)
+    if _falls_short(adopted):
+        return replace(adopted, unreported_s=observed_s - adopted.held_s, was_overruled=True)
+    return adopted
+
+
+def _falls_short(meter: Meter) -> bool:
+    return meter.held_s < meter.observed_s * (1 - SHORTFALL_SHARE) - SHORTFALL_S
 
 
 def _adopt(meter: Meter, sheet: Timesheet, created_at: float) -> Meter:

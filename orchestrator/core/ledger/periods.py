@@ -67,6 +67,8 @@ class Meter:
     extra: dict[int, Bucket] = field(default_factory=dict)  # by index: the nodes that it pays for, but that do not train
     idle_gpus: dict[str, int] = field(default_factory=dict)  # how many are idle now, by node id
     had_idle_gpus: bool = False
+    observed_s: float = 0.0  # how long servers have seen the group exist, in total
+    was_overruled: bool = False  # a timesheet has contradicted the server's clock
 
     @property
     def held_s(self) -> float:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from keepstep.reasons import Reason
+from keepstep.reasons import Reason, mark_source
 from orchestrator.core import chains
 from orchestrator.core.holds import Hold
 from orchestrator.core.model import Event, Job, Parent
@@ -66,7 +66,11 @@ def _status(job: Job, roster: Roster, moves: Moves, hold: Hold | None) -> tuple[
         return _S.SUSPENDED, reason, text
     first = None if runs else next((seen.job for seen in roster.active if seen.job and not seen.job.state.final), None)
     stuck = first is not None and first.reason not in (Reason.SUBMITTED, Reason.AT_RUNG, Reason.RESUMED)
-    text = "; ".join(filter(None, (counts, f"{first.name}: {first.message}" if first and stuck else "", roster.problem)))
+    text = "; ".join(
+        filter(
+            None, (counts, f"{first.name}: {mark_source(first.message, first.message_source)}" if first and stuck else "", roster.problem)
+        )
+    )
     if job.started_at is None and not roster.counts.keys() - {_S.PENDING}:
         return _S.PENDING, first.reason if first else Reason.SUBMITTED, text
     return _S.RUNNING, Reason.TRAINING, text

@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import Literal
 
 from keepstep.client.answers import Chart, Findings
-from keepstep.reasons import EventReason
+from keepstep.reasons import EventReason, mark_source
 from orchestrator.core.sets.findings import findings, line, table
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_sets import Study
@@ -76,7 +76,7 @@ def _curve(trial: Trial, metric: str) -> Curve:
         remedy = f"Set --metric to one that it has: {known}." if known else "Pass it to `run.step`."
         raise Unusable(f"{trial.job.name} reported no metric {metric!r}. {remedy}")
     if event := next((event for event in trial.events if event.reason == EventReason.FP32_NOT_FORCED), None):
-        raise Unusable(f"{event.message}.")
+        raise Unusable(f"{mark_source(event.message, event.source)}.")
     return {point.step: math.nan if point.value is None else point.value for point in trial.curve}
 
 

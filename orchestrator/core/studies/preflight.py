@@ -9,7 +9,7 @@ from typing import Literal
 from keepstep.client.answers import Chart, Findings
 from keepstep.frameworks.registry import base_of
 from keepstep.protocol.trial_facts import Probe, read_probe
-from keepstep.reasons import EventReason
+from keepstep.reasons import EventReason, mark_source
 from orchestrator.core.bottleneck import FASTER_DATA, MEASURE_DATA, THRESHOLDS, Bottleneck, BottleneckKind, advice_for, find_bottleneck
 from orchestrator.core.cost_limits import money, round_limit_up
 from orchestrator.core.ledger.periods import HOUR
@@ -256,7 +256,7 @@ def _memory(spec: JobSpec, trial: Trial, probe: Probe) -> Check:
     name, state, free = "memory for snapshots", trial.facts.state_bytes, probe.shared_memory_free_bytes
     remedy = "Enlarge /dev/shm on the nodes, or shard the state over more nodes."
     if degraded := next((event for event in trial.events if event.reason == EventReason.SNAPSHOTS_DEGRADED), None):
-        return Check(name, "problem", f"{degraded.message.rstrip('.')}.", remedy)
+        return Check(name, "problem", f"{mark_source(degraded.message, degraded.source).rstrip('.')}.", remedy)
     if state is None or free is None:
         return Check(name, "unknown", "The state was not measured.", "Pass the state to `run.restore`." if state is None else NO_PROBE)
     most = SLOTS * state * spec.resources.processes_per_node

@@ -9,7 +9,7 @@ from typing import Literal
 
 from keepstep.client.answers import Findings
 from keepstep.rank.fingerprints import Kind, from_log
-from keepstep.reasons import WARNINGS, EventReason, Reason
+from keepstep.reasons import WARNINGS, EventReason, Reason, mark_source
 from orchestrator.core import job_warnings
 from orchestrator.core.sets.findings import findings, table
 from orchestrator.core.spec import JobSpec
@@ -73,7 +73,7 @@ def conclude(trials: Trials) -> Findings:
     paths += [[path, "differs, without an effect"] for path in answer.ignored]
     return findings(
         answer.verdict, answer.message, tables=[table("State", ["path", "finding"], paths[:SHOWN])] if paths else [],
-        notes=[f"Warning {warning.reason}: {warning.message}" for warning in answer.warnings], data=asdict(answer),
+        notes=[f"Warning {warning.reason}: {mark_source(warning.message)}" for warning in answer.warnings], data=asdict(answer),
     )  # fmt: skip
 
 
@@ -214,7 +214,7 @@ def _lost_state(disturbed: Trace) -> Answer | None:
     """Trust a warning that state is lost: it may be used only after training, like averaged weights, or noise may hide its effect."""
     lost = [each.message for each in disturbed.warnings if each.reason == EventReason.STATE_NOT_SAVED]
     if certain := [text for text in lost if not any(words in text for words in ONLY_A_RISK)]:
-        return Answer("differs", f"A restart loses state that the trials cannot compare. {certain[0].rstrip('.')}.")
+        return Answer("differs", f"A restart loses state that the trials cannot compare. {mark_source(certain[0]).rstrip('.')}.")
     return None
 
 

@@ -8,7 +8,7 @@ from statistics import fmean, median
 from typing import Any, NamedTuple
 
 from keepstep.protocol.trial_facts import TrialFacts, read_facts
-from keepstep.reasons import Reason
+from keepstep.reasons import Reason, mark_source
 from orchestrator.core.bottleneck import MeanStep, mean_step
 from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.ledger.totals import Totals
@@ -124,7 +124,8 @@ class Trial:
             return None
         if job.reason == Reason.RUN_TIMEOUT:
             return f"{job.name} reached the study's time limit at step {job.best_step or 0}. Raise --minutes, or lower --steps."
-        return f"{job.name} ended as {job.state}: {job.message.rstrip('.')}. Run `keepstep get {job.id}` for more."
+        message = mark_source(job.message, job.message_source).rstrip(".")
+        return f"{job.name} ended as {job.state}: {message}. Run `keepstep get {job.id}` for more."
 
 
 @dataclass(frozen=True)

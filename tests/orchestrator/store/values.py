@@ -8,7 +8,7 @@ from typing import Any
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.periods import Meter, Period, Share, Waits
-from orchestrator.core.model import Attempt, Checkpoint, Event, Job, Pause
+from orchestrator.core.model import Attempt, Checkpoint, Event, Job, Pause, ReportIntake
 from orchestrator.core.pace import Behind, Pace, Progress
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
@@ -50,7 +50,7 @@ def new_job(number: int = 0, **fields: Any) -> Job:
 
 def retried(job: Job) -> Job:
     """A job that was submitted as a retry and is being deleted."""
-    job = replace(job, project="vision", user="ann", chosen=("name",))
+    job = replace(job, project="vision", user="ann", chosen=("name",), message_source="attempt-2")
     return replace(job, parent=job_id(7), origin=Origin(job_id(7), "/store/x/checkpoints/step-5", 5), deleting_at=T0 + 13)
 
 
@@ -174,6 +174,7 @@ def full_step(job: Job) -> JobStep:
         generation=3,
         report_version=2**33,
         nodes_added=2,
+        intake=ReportIntake((NodePlace(7, "n7"),), 300, ("a metric is not a number",)),
         meter=Meter(T0 + 3, (PERIOD,), {Bucket.STARTUP: 1.0}, {Bucket.STARTUP: 0.5}, Timesheet({Bucket.PRODUCTIVE: 2.0}), 0.25, 7),
         events_seen=12,
         checkpoints_seen=1_800_000_000.5,

@@ -119,7 +119,7 @@ def test_metrics_that_change_while_they_are_read_are_dropped(board: StatusPage, 
         return get(at)
 
     monkeypatch.setattr(board, "_get", slow)
-    assert board._read_metrics() == ({}, {})
+    assert board._read_metrics() == ({}, {}, None)
 
 
 def test_too_many_metrics_are_refused_with_the_limit(board: StatusPage) -> None:

@@ -1,0 +1,75 @@
+"""Whatever a job leaves in its folder, the server reads it, or says that it is damaged."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import zlib
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from api.server.answers.times import log_time
+from orchestrator.adapters.storage import logs
+from orchestrator.errors import Refused
+from orchestrator.jobs.files import JobFiles
+from orchestrator.jobs.metric_history import MetricHistory
+from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_json, seeded
+from workers.checkpoint.storage import open_folder
+from workers.files.index import Index, Version
+from workers.logs.times import RECORD
+from workers.metrics import segment
+from workers.metrics.series import coarsen, from_values
+
+
+def write_file(path: Path, data: bytes) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.unlink(missing_ok=True)
+    path.write_bytes(data)
+
+
+@input_counts
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+def test_metric_segments(tmp_path: Path, count: int) -> None:
+    steps = np.arange(1.0, 17.0)
+    index, points = [["loss", 1, 8, 8]], segment._pack([coarsen(from_values(steps, steps, steps), 1)])
+    history = MetricHistory(str(tmp_path))
+    for seed in range(count):
+        with seeded(seed) as rng:
+            blocks, changed = [json.dumps(index).encode(), points, points], rng.randrange(3)
+            blocks[changed] = mutate_bytes(points, rng) if changed else mutate_json(index, rng)
+            data = b"".join(len(block).to_bytes(4) + block for block in map(zlib.compress, blocks))
+            write_file(tmp_path / "metrics/a1-g0-s1.segment", data if seed % 10 else mutate_bytes(data, rng))
+            json.dumps(history.curves(points=rng.choice([2, 500])), allow_nan=False, ensure_ascii=False).encode()
+
+
+@input_counts
+def test_file_indexes(tmp_path: Path, count: int) -> None:
+    folder = open_folder(f"memory://{tmp_path.name}")
+    index = json.loads(Index((1, 0), {"work/a": Version((1, 0), 5, "a" * 32, 9, "b" * 16)}).dumps())
+    honest = {"files": index, "outputs": {"files": [{"path": "a", "bytes": 9, "xxh3": "b" * 16}]}}
+    files = JobFiles("job-a", folder.url, ["model"])
+    for seed in range(count):
+        with seeded(seed) as rng, contextlib.suppress(Refused):
+            name, top = rng.choice([("files", "work"), ("outputs", "outputs")])
+            folder.child(name).write("model.json", [mutate_json(honest[name], rng)])
+            found = files.below(top)
+            assert not any(".." in file.stored_at.split("/") for file in found)
+            files.pack_folder(top, found, 0.0)
+    folder.remove_all()
+
+
+@input_counts
+def test_logs(tmp_path: Path, count: int) -> None:
+    text = "step 1\n10 %\r20 %\b\ré\nlast".encode()
+    times = b"".join(RECORD.pack(offset, 8, 10**18) for offset in (0, 8, 16))
+    for seed in range(count):
+        with seeded(seed) as rng:
+            write_file(tmp_path / "logs/a1/g0/rank-0.log", data := mutate_bytes(text, rng))
+            write_file(tmp_path / "logs/a1/g0/rank-0.log.times", mutate_bytes(times, rng))
+            parts = logs.LogStore(str(tmp_path)).ranks(1, 0)[0]
+            start, _ = logs.tail(parts, 2, 1 << 20)
+            assert data.endswith(b"".join(logs.cut(logs.read(parts, start, 1 << 20).data, flush=True)))
+            for at in logs.times(parts, [1, 9, 17]):
+                log_time(at)
