@@ -113,6 +113,14 @@ def test_a_session_permits_changes_only_from_our_own_pages(server: Running, visi
         assert visitor.post(API, json=server.spec(), headers=headers).status_code == status, headers
 
 
+def test_no_other_site_may_frame_or_read_an_answer(visitor: Visitor) -> None:
+    for path in ("/jobs", "/login", "/docs", API, "/no-such-page"):
+        headers = visitor.get(path, headers={"Origin": "https://other.test"}).headers
+        assert "frame-ancestors 'none'" in headers["Content-Security-Policy"], path
+        assert headers["Cross-Origin-Resource-Policy"] == "same-origin", path
+        assert "Access-Control-Allow-Origin" not in headers, path
+
+
 def test_only_a_small_login_form_is_read(server: Running) -> None:
     form = f"&token={TOKEN}".rjust(connections.LOGIN_BYTES, "x")
     for header, body, status in (
