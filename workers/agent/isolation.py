@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import pwd
 from dataclasses import dataclass
@@ -11,8 +12,9 @@ from pathlib import Path
 from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.preparation import cache
 from workers.system import memory_limits
+from workers.system.file_rights import FileUser, file_rights_of
 from workers.system.memory_limits import LauncherCgroups
-from workers.system.private_files import make_private
+from workers.system.private_files import make_private, owner
 from workers.system.processes import make_folders, record_group
 from workers.system.unix_users import (
     CODE_FOLDERS,
@@ -70,6 +72,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     else:
         home = _beside_cache(f"-home.{user.uid}") or Path(f"/var/tmp/keepstep-home.{user.uid}")
         account = make_account(user.name, user.uid, home)
+        _claim_home(home, user.uid)
     key = derived_key(mark or spec.key)
     _hand_over_storage(user, spec, account)
     cgroups, warning = None, None
@@ -91,6 +94,21 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     if mark and home:
         make_private(home)
     return Isolation(None, warning, key, cgroups)
+
+
+def _claim_home(home: Path, uid: int) -> None:
+    """Where all users can write, create the home folder before another one does. Raises CannotSwitch, OSError.
+
+    This comes before the switch: even a coordinator or a refused agent runs the programs that the logins in that folder name."""
+    if not home.parent.stat().st_mode & 0o002:
+        return
+    with file_rights_of(FileUser(uid, uid)), contextlib.suppress(FileExistsError):
+        home.mkdir(mode=0o700)
+    if home.lstat().st_uid != uid:
+        raise CannotSwitch(f"its home folder belongs to {owner(home)}; run `sudo rm -r {home}`")
+    held = os.open(home, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)  # until this process ends
+    with contextlib.suppress(BlockingIOError):
+        fcntl.flock(held, fcntl.LOCK_SH | fcntl.LOCK_NB)  # or systemd-tmpfiles would free the name
 
 
 def _hand_over_storage(user: UnixUser, spec: GroupSpec, account: pwd.struct_passwd) -> None:
