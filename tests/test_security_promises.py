@@ -1,0 +1,152 @@
+"""Each promise of SECURITY.md has tests, and CI runs them."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.tiers import EXHAUSTIVE
+
+ROOT = Path(__file__).parents[1]
+# The bold words of a promise -> its tests, below tests/.
+PROMISES = {
+    "The server, from people without a token": [
+        "api/server/test_auth.py::test_no_route_answers_without_the_token",
+        "api/pages/test_login.py::test_links_and_sessions_expire",
+        "api/pages/test_login.py::test_another_server_accepts_the_session_but_not_the_used_link",
+        "api/people/test_single_sign_on.py::test_others_learn_why_not",
+    ],
+    "A project's jobs, code and uploads, from the viewers of other projects": [
+        "api/people/test_matrix.py::test_each_route_refuses_who_may_not",
+        "api/people/test_projects_apart.py::test_knowing_the_hash_of_a_bundle_is_not_enough",
+        "api/people/test_projects_apart.py::test_nor_the_id_of_an_upload",
+        "api/people/test_users.py::test_a_token_is_stored_hashed_with_its_last_use",
+    ],
+    "The tokens and other projects, from direct access by a job with a Unix user": [
+        "cluster/test_isolation.py::test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing",
+        "workers/system/test_unix_users.py::test_no_link_can_make_it_read_its_own_memory",
+        "api/people/test_job_rights.py::test_a_link_into_the_jobs_own_mounts_leads_to_no_other_files",
+        "workers/agent/test_home_folder.py::test_a_planted_home_is_refused",
+    ],
+    "Your session, from other websites": [
+        "api/pages/test_login.py::test_every_page_needs_a_session_and_every_form_its_csrf_value",
+        "api/pages/test_login.py::test_a_session_permits_changes_only_from_our_own_pages",
+        "api/pages/test_login.py::test_no_other_site_may_frame_or_read_an_answer",
+    ],
+    "Files of the server, its built-in cluster and its jobs, from other users of the machine who may not submit": [
+        "cluster/test_isolation.py::test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing",
+        "api/cli/test_open_folders.py::test_a_state_folder_is_made_private_and_so_is_an_empty_one",
+        "api/cli/test_open_folders.py::test_what_a_server_had_in_an_open_storage_is_closed_when_it_starts",
+        "workers/preparation/test_cache.py::test_a_cache_that_another_user_has_planted_is_neither_used_nor_cleaned",
+    ],
+    "The ranks of a `pytorch` job, from other users of the same machine and from machines outside the job": [
+        "workers/agent/test_strangers.py::test_only_the_machines_of_the_job_may_connect",
+        "workers/agent/test_strangers.py::test_another_user_cannot_join_through_the_store_that_waits_for_the_next_generation",
+        "workers/agent/test_strangers.py::test_another_user_at_the_port_of_gloo_is_cut_off_before_the_script_gets_its_group",
+    ],
+    "Training state on an agent's port, from everyone outside the job": [
+        "workers/state/test_sources.py::test_both_ends_must_know_the_token",
+        "workers/agent/test_neighbors.py::test_an_eavesdropper_learns_no_token_and_cannot_replay_a_rank",
+        "workers/agent/test_neighbors.py::test_the_newest_small_states_arrive_and_strangers_are_ignored",
+    ],
+    "Warm launchers, from other users of the machine, including those of other projects": [
+        "workers/launcher/test_warm_launcher.py::test_another_user_gets_no_fork_even_if_the_socket_is_open",
+        "workers/launcher/test_warm_launcher.py::test_a_rank_sees_the_same_as_after_a_cold_start_and_nothing_of_the_job_before",
+    ],
+    "`secrets` of jobs": [
+        "api/server/test_secrets.py::test_a_job_shows_the_names_only",
+        "workers/logs/test_secret_masking.py::test_a_rank_gets_its_secrets_and_leaks_none",
+        "workers/metrics/test_history.py::test_names_are_masked_and_limited",
+        "workers/agent/test_execs.py::test_a_terminal_shows_keys_at_once_but_no_secret",
+    ],
+    "You, when you look at a job": [
+        "api/cli/test_terminal.py::test_no_command_lets_a_job_control_the_terminal",
+        "api/pages/test_job.py::test_hostile_text_stays_text",
+        "api/server/test_hostile_folders.py::test_a_checkpoint_leads_nowhere_else",
+    ],
+    "Nodes, from forgotten commands": [
+        "workers/agent/test_execs.py::test_nothing_outlives_a_command_its_client_or_the_job",
+    ],
+    "Nodes that unpack uploaded code": [
+        "api/server/test_bundles.py::test_bad_archives_are_refused_and_leave_nothing",
+        "api/server/test_bundles.py::test_bombs",
+        "api/server/test_submissions.py::test_hostile_archives_are_refused",
+    ],
+    "Root, from everyone but admins": [
+        "cluster/test_isolation.py::test_a_submitters_job_never_runs_as_root",
+        "cluster/test_isolation.py::test_a_job_never_runs_as_another_user_than_its_projects",
+        "api/people/test_project_users.py::test_the_code_of_a_removed_user_gets_a_uid_whoever_runs_it_and_wherever",
+        "workers/system/test_unix_users.py::test_the_programs_that_it_starts_cannot_reach_the_terminal_of_root",
+    ],
+    "The server, from people whose rights have ended": [
+        "api/people/test_ending_rights.py::test_rights_end_together",
+        "api/people/test_users.py::test_a_token_ends_with_its_sessions_links_and_tokens",
+    ],
+    "An operator's suspension, from the job's owner": [
+        "orchestrator/sets/test_operator_suspension.py::test_only_an_operator_resumes",
+        "orchestrator/sets/test_operator_suspension.py::test_a_sweep_and_a_retry_are_no_way_around",
+    ],
+    "Your job, from another project's job of the same name": [
+        "api/people/test_references.py::test_a_name_in_a_spec_means_a_job_of_its_project",
+        "api/people/test_references.py::test_a_name_that_several_visible_projects_have_is_refused",
+    ],
+    "Data that a job needs, from deletion, expiry, unpinning and drills": [
+        "api/people/test_references.py::test_a_path_into_a_job_keeps_it_from_deletion_and_expiry",
+        "api/people/test_references.py::test_a_needed_checkpoint_stays_pinned_and_is_not_pruned",
+        "api/people/test_references.py::test_the_drill_spares_a_pinned_or_needed_checkpoint",
+        "api/people/test_references.py::test_a_refusal_hides_jobs_of_other_projects",
+    ],
+    "A job, from the checkpoint in its `start_from.path`": [
+        "keepstep/frameworks/test_attributes.py::test_a_checkpoint_cannot_build_an_object_that_runs_a_command",
+        "keepstep/frameworks/test_foreign_state.py::test_an_imported_checkpoint_copies_no_file",
+        "keepstep/frameworks/test_foreign_state.py::test_a_part_unpickles_code_only_from_the_state_of_its_own_job",
+    ],
+    "Healthy nodes, from the failures of one project or user": [
+        "orchestrator/store/test_nodes.py::test_only_independent_jobs_cordon_a_node",
+        "workers/coordinator/test_refusing_storage.py::test_an_unwritable_storage_is_the_jobs_error",
+    ],
+    "The GPUs of other jobs, from a job's `env`, `secrets` and sweep parameters": [
+        "workers/agent/test_gpu_confinement.py::test_env_cannot_widen_a_jobs_gpus",
+        "workers/agent/test_gpu_confinement.py::test_nor_can_secrets",
+    ],
+    "Your files, from links in code that you submit": [
+        "api/client/test_packing.py::test_a_link_that_leaves_the_folder_needs_consent",
+    ],
+    "Health checks and admins, from users and strangers who hold connections or threads": [
+        "api/people/test_user_limits.py::test_health_checks_and_admins_get_into_a_full_server",
+        "api/people/test_user_limits.py::test_admins_do_not_wait_for_the_threads_of_users",
+        "api/server/test_tls.py::test_the_oldest_unfinished_handshakes_give_way",
+    ],
+    "The server's memory, from what a request contains": [
+        "api/server/test_request_memory.py::test_upload_manifests",
+        "api/server/test_request_memory.py::test_job_specs",
+        "api/server/test_request_memory.py::test_every_route_with_a_body",
+    ],
+    "The server and its records, from what a job reports": [
+        "orchestrator/loop/test_hostile_reports.py::test_a_job_that_lies_pays_and_can_be_cancelled_and_deleted",
+        "orchestrator/loop/test_hostile_reports.py::test_a_job_that_lies_stops_at_its_cost_limit",
+        "orchestrator/loop/test_hostile_reports.py::test_a_job_cannot_forge_events_or_audit_entries",
+        "orchestrator/loop/test_hostile_reports.py::test_a_flood_of_events_is_stopped",
+        "api/pages/test_job_text.py::test_each_text_of_a_job_is_marked",
+    ],
+}
+
+
+def test_each_promise_names_a_test() -> None:
+    section = (ROOT / "SECURITY.md").read_text().partition("## What KeepStep protects")[2].partition("\n## ")[0]
+    section = re.sub(r"\[(.+?)\]\(.+?\)", r"\1", section)  # the text of links
+    promises = {" ".join(bold.split()).rstrip(".") for bold in re.findall(r"(?ms)^- \*\*(.+?)\*\*", section)}
+    assert promises == {promise for promise, tests in PROMISES.items() if tests}
+
+
+@pytest.mark.slow
+def test_ci_runs_each_named_test() -> None:
+    named = {f"tests/{test}" for tests in PROMISES.values() for test in tests}
+    files = sorted({test.partition("::")[0] for test in named})
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1", "-m", f"not ({EXHAUSTIVE})", *files]
+    collected = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
+    assert named - {line.partition("[")[0] for line in collected} == set()
