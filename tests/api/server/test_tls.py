@@ -24,7 +24,7 @@ from orchestrator.settings import load
 
 
 async def echo(scope: Scope, receive: Receive, send: Send) -> None:
-    with connections.trusted(scope):
+    with connections.trusted(scope, is_admin=False):
         body = await Request(scope, receive).body()
         await Response(body, headers={"scheme": scope["scheme"]})(scope, receive, send)
 
