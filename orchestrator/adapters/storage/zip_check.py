@@ -7,13 +7,14 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 import stat
 import struct
 import unicodedata
 import zipfile
 import zlib
-from itertools import pairwise
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import BinaryIO
 
@@ -86,8 +87,8 @@ def _too_many() -> str:
 
 
 def _check_names(entries: list[zipfile.ZipInfo]) -> None:
-    seen: set[str] = set()
-    spelled: dict[bytes, str] = {}  # as bytes, because one emoji makes a string four times as large
+    folders: set[str] = set()
+    spelled: dict[bytes, str] = {}
     files: set[str] = set()
     for entry in entries:
         name = entry.filename
@@ -100,19 +101,25 @@ def _check_names(entries: list[zipfile.ZipInfo]) -> None:
         if entry.compress_type not in METHODS:
             raise BadBundle(f"{name!r} uses compression method {entry.compress_type}; only stored and deflate are allowed")
         plain = name.rstrip("/")
-        if plain in seen:
+        if plain in files or plain in folders:
             raise BadBundle(f"{name!r} occurs twice; names must be unique")
-        seen.add(plain)
-        other = spelled.setdefault(unicodedata.normalize("NFC", plain).casefold().encode(), plain)
+        other = spelled.setdefault(_hash_spelling(plain), plain)
         if other != plain and not (entry.is_dir() and other not in files):  # two folders merge without loss
             raise BadBundle(f"{plain!r} and {other!r} are the same name on some file systems; rename one")
-        if not entry.is_dir():
+        if entry.is_dir():
+            folders.add(plain)
+        else:
             files.add(plain)
-    for plain in seen:
+    for plain in chain(files, folders):
         if (upper := find_file_above(plain, files)) is not None:
             raise BadBundle(f"{plain!r} is inside {upper!r}, which is a file in the same archive; rename one")
     if any(plain == "keepstep.py" or plain.split("/")[0] == "keepstep" for plain in files):
         raise BadBundle("a top-level `keepstep` module hides the package that training scripts import; rename it")
+
+
+def _hash_spelling(name: str) -> bytes:
+    """Return the same key for names that some file systems confuse. A second copy of all names would need too much memory."""
+    return hashlib.blake2b(unicodedata.normalize("NFC", name).casefold().encode(), digest_size=12).digest()
 
 
 def _check_places(entries: list[zipfile.ZipInfo]) -> None:

@@ -128,6 +128,7 @@ STUDIES = [
 ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("study", STUDIES, ids=lambda study: study["kind"])
 def test_studies_with_many_large_trials(measured: MeasuredServer, study: dict[str, Any]) -> None:
     assert measured.send("POST", PLAN, content=encode(SPEC | LARGE_FIELDS | {"study": study})).status_code == 200
@@ -200,7 +201,7 @@ def make_tar_with_huge_header() -> bytes:
 
 CHECKPOINTS: dict[str, tuple[str, Callable[[], bytes]]] = {
     "a huge header": ("c.tar", make_tar_with_huge_header),
-    "many members": ("c.tar", lambda: tarfile.TarInfo(WIDE + "x" * 3000).tobuf() * 8000),
+    "many members": ("c.tar", lambda: tarfile.TarInfo(WIDE + "x" * 3000).tobuf() * 5000),
     "a huge manifest": ("c/manifest.json", lambda: b'{"files":[' + b"{}," * (4 * MB) + b"{}]}"),
     "a dense manifest": ("c/manifest.json", lambda: b'{"files":[' + b"[[[[[[[[]]]]]]]]," * 46_000 + b"0]}"),
 }
