@@ -360,7 +360,7 @@ def running_for_users(state_dir: Path, nodes: int = 2, **settings: str) -> Itera
         finally:
             server.down(force=True)
             for home in Path(folder).glob("cache-home.*"):
-                for links in Path("/tmp").glob(f"keepstep-0*{home.suffix}"):
+                for links in Path("/tmp").glob(f"keepstep-*{home.suffix}"):
                     shutil.rmtree(links)
 
 
