@@ -20,24 +20,32 @@ PROMISES = {
         "api/pages/test_login.py::test_another_server_accepts_the_session_but_not_the_used_link",
         "api/people/test_single_sign_on.py::test_others_learn_why_not",
     ],
-    "A project's jobs, code and uploads, from the viewers of other projects": [
+    "A project's jobs, code and uploads, from the users of other projects": [
         "api/people/test_matrix.py::test_each_route_refuses_who_may_not",
         "api/people/test_projects_apart.py::test_knowing_the_hash_of_a_bundle_is_not_enough",
         "api/people/test_projects_apart.py::test_nor_the_id_of_an_upload",
         "api/people/test_users.py::test_a_token_is_stored_hashed_with_its_last_use",
     ],
-    "The tokens and other projects, from direct access by a job with a Unix user": [
+    "The tokens and other projects, from a job with a Unix user": [
         "cluster/test_isolation.py::test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing",
         "workers/system/test_unix_users.py::test_no_link_can_make_it_read_its_own_memory",
         "api/people/test_job_rights.py::test_a_link_into_the_jobs_own_mounts_leads_to_no_other_files",
         "workers/agent/test_home_folder.py::test_a_planted_home_is_refused",
+    ],
+    "All other files, from what a job does to its folder": [
+        "api/people/test_job_rights.py::test_a_link_into_the_jobs_own_mounts_leads_to_no_other_files",
+        "api/people/test_job_rights.py::test_a_hard_link_gives_no_rights",
+        "api/people/test_job_rights.py::test_a_foreign_folder_does_not_become_the_jobs_by_its_name",
+        "api/people/test_job_rights.py::test_only_an_admin_chooses_a_root_of_storage",
+        "api/server/test_hostile_folders.py::test_a_checkpoint_leads_nowhere_else",
+        "workers/checkpoint/test_confinement.py::test_a_mount_is_neither_read_nor_written_nor_emptied",
     ],
     "Your session, from other websites": [
         "api/pages/test_login.py::test_every_page_needs_a_session_and_every_form_its_csrf_value",
         "api/pages/test_login.py::test_a_session_permits_changes_only_from_our_own_pages",
         "api/pages/test_login.py::test_no_other_site_may_frame_or_read_an_answer",
     ],
-    "Files of the server, its built-in cluster and its jobs, from other users of the machine who may not submit": [
+    "Files of the server, its built-in cluster and its jobs, from other users of the machine": [
         "cluster/test_isolation.py::test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing",
         "api/cli/test_open_folders.py::test_a_state_folder_is_made_private_and_so_is_an_empty_one",
         "api/cli/test_open_folders.py::test_what_a_server_had_in_an_open_storage_is_closed_when_it_starts",
@@ -66,7 +74,6 @@ PROMISES = {
     "You, when you look at a job": [
         "api/cli/test_terminal.py::test_no_command_lets_a_job_control_the_terminal",
         "api/pages/test_job.py::test_hostile_text_stays_text",
-        "api/server/test_hostile_folders.py::test_a_checkpoint_leads_nowhere_else",
     ],
     "Nodes, from forgotten commands": [
         "workers/agent/test_execs.py::test_nothing_outlives_a_command_its_client_or_the_job",

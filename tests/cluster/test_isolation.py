@@ -96,6 +96,8 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     assert json.loads(hostile.log(0)) == {"uids": [account.pw_uid] * 2, "groups": [account.pw_gid], "data": "uploaded", "got": []}
     assert not [one for one in psutil.process_iter(["cmdline"]) if one.info["cmdline"] == ["/bin/sleep", "601"]]
     assert_nothing_left(hostile)
+    (hostile.home / "work/of-root").touch(mode=0o600)
+    assert site.http.get(f"/api/v1/jobs/{hostile.id}/files/download", params={"path": "work/of-root"}).status_code == 409
     thief = site.submit({"train.py": ""}, inputs={"data": str(victim.home / "work")}, **small)  # only an admin may even ask
     assert (thief.wait()["state"], "Permission denied" in thief.get()["message"]) == ("FAILED", True)
 
