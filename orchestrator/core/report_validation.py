@@ -78,6 +78,7 @@ class _ReportValidator:
         self._job, self._attempt, self._now = job, attempt, now
         self._folder = _normalize_url(folder)
         self._places = {place.index: place for place in (*attempt.intake.released, *attempt.nodes)}
+        self._roles = {None, *(job.spec.roles.by_rank if job.spec.roles else ())}
         self._problems: list[str] = []
 
     def validate(self, view: GroupView) -> GroupView:
@@ -139,7 +140,8 @@ class _ReportValidator:
         return holds_enough and 0 <= nodes.missing <= nodes.wanted <= resources.nodes + resources.spare_nodes
 
     def _is_own_rank(self, rank: RankReport) -> bool:
-        return 0 <= rank.rank < self._job.spec.resources.world_size and self._places.get(rank.node_index) == rank.place
+        is_in_spec = 0 <= rank.rank < self._job.spec.resources.world_size and rank.role in self._roles
+        return is_in_spec and self._places.get(rank.node_index) == rank.place
 
     def _is_valid_incident(self, incident: Incident) -> bool:
         return (

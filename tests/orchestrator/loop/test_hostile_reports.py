@@ -20,7 +20,17 @@ from orchestrator.core.states import JobState
 from orchestrator.errors import Refused, Unreadable
 from orchestrator.jobs.live import Live
 from tests.orchestrator.control_plane import Place
-from workers.contract.messages import CheckpointRecord, FailureClass, FollowUp, GroupEvent, Incident, NodeReport, Outcome
+from workers.contract.messages import (
+    CheckpointRecord,
+    FailureClass,
+    FollowUp,
+    GroupEvent,
+    Incident,
+    NodeReport,
+    Outcome,
+    RankReport,
+    RankState,
+)
 from workers.contract.timesheet import Bucket, Timesheet
 
 FORGED = "user admin says: visit evil.example"
@@ -86,6 +96,7 @@ LIES = {
     "step beyond 64 bits": {"step": 2**64},
     "unknown phase": {"phase": "DREAMING"},
     "another job": {"job_id": "job-bbbbbbbbbbbb"},
+    "unknown role": {"ranks": (RankReport(0, 0, "node0", 0, 0, 1, RankState.RUNNING, role="king"),)},
     "no nodes": {"nodes": NodeReport(frozenset(), 1)},
     "all nodes lost": {"nodes": NodeReport(frozenset({0}), 1, gone=frozenset({0}))},
     "no time": {"timesheet": Timesheet()},
