@@ -3,6 +3,8 @@
 1. The caller sends its greeting and a nonce.
 2. The listener sends a nonce and its proof.
 3. The caller sends its proof.
+
+In release 0.2, a rank sends the token instead. The length of a token shows whether its port expects that.
 """
 
 from __future__ import annotations
@@ -16,6 +18,8 @@ AGENT_GREETING = b"KEEPSTEP"
 RANK_GREETING = b"KEEPRANK"  # of the same length
 CALLER_ROLES = {AGENT_GREETING: b"caller", RANK_GREETING: b"rank"}
 LISTENER_ROLE = b"listener"
+TOKEN_DIGITS = 48
+LEGACY_TOKEN_DIGITS = 32  # of release 0.2
 NONCE = 24  # bytes
 PROOF = 32  # bytes
 
@@ -30,6 +34,10 @@ def open_connection(host: str, port: int, token: str, greeting: bytes, timeout_s
     with contextlib.ExitStack() as unless_proved:
         connection = unless_proved.enter_context(socket.create_connection((host, port), timeout_s))
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if greeting == RANK_GREETING and len(token) == LEGACY_TOKEN_DIGITS:
+            connection.sendall(token.encode(), socket.MSG_NOSIGNAL)
+            unless_proved.pop_all()
+            return connection
         ours = secrets.token_bytes(NONCE)
         connection.sendall(greeting + ours, socket.MSG_NOSIGNAL)
         with connection.makefile("rb") as stream:

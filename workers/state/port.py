@@ -13,7 +13,7 @@ import socket
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from keepstep.snapshot.handshake import CALLER_ROLES, LISTENER_ROLE, NONCE, PROOF, RANK_GREETING, sign_nonces
+from keepstep.snapshot.handshake import CALLER_ROLES, LISTENER_ROLE, NONCE, PROOF, RANK_GREETING, TOKEN_DIGITS, sign_nonces
 from keepstep.snapshot.neighbor import InboxAddress, family_of
 from keepstep.snapshot.tree import StateError
 from workers.state.channel import Channel
@@ -33,7 +33,7 @@ class Port:
     def __init__(self, host: str, stream: Callable[[asyncio.StreamReader], Awaitable[None]]) -> None:
         self._listener = socket.create_server((host, 0), family=family_of(host), backlog=BACKLOG)
         self._listener.setblocking(False)
-        self.address = InboxAddress(host, self._listener.getsockname()[1], secrets.token_hex(16))
+        self.address = InboxAddress(host, self._listener.getsockname()[1], secrets.token_hex(TOKEN_DIGITS // 2))
         self._stream = stream
         self._handlers: dict[type[Any], Callable[[Any, Channel], None]] = {}
         self._callers: set[asyncio.Task[None]] = set()
@@ -106,6 +106,8 @@ async def _challenge_caller(connection: socket.socket, token: str) -> bytes:
         await asyncio.get_running_loop().sock_sendall(connection, ours + sign_nonces(token, LISTENER_ROLE, nonces))
         if hmac.compare_digest(await _read(connection, PROOF), sign_nonces(token, CALLER_ROLES[greeting], nonces)):
             return greeting
+    elif hmac.compare_digest(greeting + await _read(connection, len(token) - len(greeting)), token.encode()):
+        return RANK_GREETING  # a rank of release 0.2. Refusing it would not hide the token again
     raise PermissionError("the caller does not belong to this job")
 
 

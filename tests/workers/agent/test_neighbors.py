@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from keepstep.snapshot.neighbor import MAX_BYTES, InboxAddress
+from keepstep.snapshot.neighbor import MAX_BYTES, InboxAddress, Neighbor
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from workers.agent import links
 from workers.state.copies import copies, keep_own
@@ -33,7 +33,7 @@ def test_the_newest_small_states_arrive_and_strangers_are_ignored(tmp_path: Path
         inbox = Inbox()
         port = Port("127.0.0.1", inbox.receive)
         serving = asyncio.create_task(port.serve())
-        stranger = SnapshotWriter(tmp_path, replace(PLACE, rank=0), 0, replace(port.address, token="0" * 32))
+        stranger = SnapshotWriter(tmp_path, replace(PLACE, rank=0), 0, replace(port.address, token="wrong"))
         stale = SnapshotWriter(tmp_path, replace(PLACE, rank=2, generation=2), 0, port.address)
         writer = SnapshotWriter(tmp_path, PLACE, 0, port.address)
         for step in range(1, 6):
@@ -84,6 +84,37 @@ def test_an_eavesdropper_learns_no_token_and_cannot_replay_a_rank(tmp_path: Path
     asyncio.run(asyncio.wait_for(listen(), 60))
     assert port.address.token.encode() not in sent + answered
     assert not inbox.take(PLACE.generation)
+
+
+def test_a_rank_reaches_the_port_of_release_0_2() -> None:
+    token = "a" * 32
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        neighbor = Neighbor(InboxAddress(*listener.getsockname(), token))
+        neighbor.send(b"state")
+        with listener.accept()[0] as connection, connection.makefile("rb") as stream:
+            assert stream.read(32) == token.encode()
+            assert stream.read(5) == b"state"
+
+
+@pytest.mark.parametrize("knows_token", [True, False])
+def test_a_rank_of_release_0_2_gets_in_only_with_the_token(knows_token: bool) -> None:
+    received: list[bytes] = []
+
+    async def receive(reader: asyncio.StreamReader) -> None:
+        received.append(await reader.readexactly(5))
+
+    async def call() -> None:
+        port = Port("127.0.0.1", receive)
+        serving = asyncio.create_task(port.serve())
+        token = port.address.token if knows_token else port.address.token[:-1] + "x"
+        reader, writer = await asyncio.open_connection(port.address.host, port.address.port)
+        with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+            writer.write(token.encode() + b"state")
+            await reader.read()
+        serving.cancel()
+
+    asyncio.run(asyncio.wait_for(call(), 60))
+    assert received == ([b"state"] if knows_token else [])
 
 
 def test_training_does_not_wait_for_a_neighbor_that_stalls_after_the_handshake(tmp_path: Path) -> None:
