@@ -47,7 +47,10 @@ INTERNALS: dict[str, dict[str, str]] = {
         "BufferShuffledExamplesIterable": """ex_iterable buffer_size generator shift_rngs shuffle_data_sources shard_data_sources
             _iter_arrow _init_state_dict _state_dict""",
     },
-    "torchdata": {"StatefulDataLoader": "_get_iterator _iterator _initial_iter_for_state_dict next_iter_state"},
+    "torchdata": {
+        "StatefulDataLoader": "_get_iterator _iterator _initial_iter_for_state_dict next_iter_state",
+        "module": "try_to_deserialize",
+    },
     "transformers": {
         "Trainer": """_run_epoch _evaluate _finalize_training _load_rng_state _save_checkpoint get_resumed_dataloader get_batch_samples
             _tr_loss _total_loss_scalar _globalstep_last_logged _initial_global_step current_flos hp_search_backend

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.internals import require
 from keepstep.frameworks.patching import replaced
+from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.position.draws import IN_WORKERS, WatchedCollate
 from keepstep.position.feed import EARLY, REMEMBERED_AFTER, Feed
 from keepstep.snapshot.elastic import copied
@@ -253,7 +254,8 @@ def begin_restored_epoch(loader: Any, state: Mapping[str, Any]) -> None:
             holders[name].set_epoch(epoch)
     if is_a(loader, LOADER):
         vars(loader).setdefault("_get_iterator", partial(_new_iterator, weakref.ref(loader)))
-    loader.state_dict()
+    with restrict_pickle(False):  # it may read samples. The guard has its own hook where torchdata loads state
+        loader.state_dict()
 
 
 def _generator_state(loader: Any) -> Any:

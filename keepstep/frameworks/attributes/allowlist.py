@@ -63,8 +63,10 @@ class Allowlist:
             return True
         return _is_record(kind)
 
-    def may_refer_to(self, value: Any) -> bool:
-        """Whether a restore may put this existing object into an attribute, where the script may call it."""
+    def may_refer_to(self, value: Any, is_imported: bool = False) -> bool:
+        """Whether a restore may put this existing object into an attribute, where the script may call it.
+
+        Imported state gets no helper that the script only names: it could choose the arguments of one that runs a command."""
         if isinstance(value, Enum) or is_a(value, "torch.dtype"):
             return not callable(value) or type(value) in self._used
         if not isinstance(value, FUNCTIONS):
@@ -73,11 +75,16 @@ class Allowlist:
             return True
         if value not in self._used:
             return False
-        if isinstance(value, type):
-            return self.may_build(value) and (user_files(value) != () or package_of(value) in self.packages)
         if value.__module__ in ("math", "torch.nn.functional", "torch._C._nn"):
             return True
-        return isinstance(value, FunctionType) and is_user_file(value.__code__.co_filename)
+        if is_imported:
+            return False
+        if isinstance(value, type):
+            return self.may_build(value) and (user_files(value) != () or package_of(value) in self.packages)
+        return isinstance(value, FunctionType) and self._is_script_function(value)
+
+    def _is_script_function(self, function: Any) -> bool:
+        return is_user_file(function.__code__.co_filename) or package_of(function) in self.packages
 
     @cached_property
     def _used(self) -> set[Any]:
@@ -90,7 +97,7 @@ class Allowlist:
                 continue
             found.add(value)
             for function in _functions_of(value):
-                if is_user_file(function.__code__.co_filename) or package_of(function) in self.packages:
+                if self._is_script_function(function):
                     waiting += _named_by(function, value)
         return found
 
@@ -173,6 +180,10 @@ def _named_by(function: FunctionType, owner: Any) -> list[Any]:
     names = _names_in(function.__code__)
     values: list[Any] = [function.__globals__.get(name) for name in names]
     values += [sys.modules.get(name) for name in names]  # imported inside the function
+    package = function.__globals__.get("__package__")
+    while package:  # the same with a relative import
+        values += [sys.modules.get(f"{package}.{name}".rstrip(".")) for name in names]
+        package = package.rpartition(".")[0]
     values += [member for name, member in vars(owner).items() if name in names and isinstance(member, type)]
     values += gc.get_referents(*function.__closure__ or ())  # a cell may be empty
     modules: set[ModuleType] = set()

@@ -31,7 +31,7 @@ from keepstep.frameworks.attributes.allowlist import (
     may_set,
 )
 from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, fields_of, is_helper, is_module, set_field
-from keepstep.frameworks.model_files import SUFFIXES, Move
+from keepstep.frameworks.model_files import SOURCES, SUFFIXES, Move
 from keepstep.frameworks.plain import load_into, state_of
 from keepstep.snapshot.elastic import copied
 from keepstep.snapshot.tree import SCALARS, StateError, is_array, is_torch, spec_of
@@ -266,7 +266,7 @@ class Loader:
             case "again":
                 return self.seen[body]
             case "named":
-                return _find_allowed(body, self._allowlist.may_refer_to)
+                return _find_allowed(body, lambda found: self._allowlist.may_refer_to(found, SOURCES.is_imported))
             case "made":
                 return _find_listed(body[0], AVERAGING_RULES)(**body[1])
             case "device":

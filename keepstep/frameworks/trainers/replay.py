@@ -23,7 +23,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.internals import require
+from keepstep.frameworks.model_files import SOURCES
 from keepstep.frameworks.patching import patched, replaced
+from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.frameworks.plain import is_generator, load_into, random_state, set_random_state, state_of
 from keepstep.frameworks.pytorch.device import CPU, device_random_state, set_device_random_state
 from keepstep.frameworks.trainers.seeking import Anchor, Seeker, dataset_state, has_position, lasting_dataset
@@ -85,7 +87,8 @@ class DataPosition:
 
     def _follow_dataset(self, dataset: Any) -> None:
         if dataset is not None and self._dataset is None and self._began_with is not None:  # after a restart
-            dataset.load_state_dict(deepcopy(self._began_with))
+            with restrict_pickle(SOURCES.is_imported):
+                dataset.load_state_dict(deepcopy(self._began_with))
         else:
             self._began_with = None if dataset is None else dataset_state(dataset)
         self._dataset = dataset

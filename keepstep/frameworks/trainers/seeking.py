@@ -17,7 +17,9 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from keepstep.frameworks.arrays import is_a
+from keepstep.frameworks.model_files import SOURCES
 from keepstep.frameworks.patching import replaced
+from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.position.draws import global_generators, has_drawn
 from keepstep.position.sources import LOADER, PREPARED, STREAM, holds_inexact_stream
 from keepstep.position.streams import ExactStream, can_seek, starts_over
@@ -66,6 +68,8 @@ class Seeker:
         if anchor and kept and not loader.num_workers and starts_over(anchor[1][0]):
             anchor = None  # a function that remembers samples must not see the first ones twice
         if seeks and anchor and len(anchor[1]) == max(1, loader.num_workers):
+            if SOURCES.is_imported:  # a snapshot would make it our own, maybe before a worker has refused it
+                self._anchors = []
             with torch.random.fork_rng(devices=[]):  # both iterators draw the same seed for their workers
                 head = list(islice(start(loader), kept)) if kept else []
             return chain(head, _without(self._started(loader, start, anchor), 0, kept + skipped - anchor[0]))
@@ -114,6 +118,7 @@ class _Reporting:
     def __init__(self, dataset: Any, collate: Callable[[Any], Any], batch_size: int | None) -> None:
         self._dataset, self._collate, self._batch_size = dataset, collate, batch_size
         self._worker = 0
+        self._is_imported = SOURCES.is_imported  # a spawned worker would not know
         self._generators: dict[str, Any] | None = None  # of a worker process, at its start
 
     def begin(self, states: list[Any], initialize: Callable[[int], None] | None, worker: int) -> None:
@@ -121,7 +126,8 @@ class _Reporting:
             initialize(worker)
         self._worker, self._generators = worker, global_generators() if get_worker_info() else None
         if states[worker] is not None:
-            self._dataset.load_state_dict(states[worker])
+            with restrict_pickle(self._is_imported):
+                self._dataset.load_state_dict(states[worker])
 
     def __call__(self, samples: Any) -> tuple[Any, _Report]:
         has_ended = self._batch_size is not None and len(samples) < self._batch_size  # the dataset may have reset its position

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import enum
+import importlib
 import itertools
 import logging
 import operator
@@ -291,6 +292,29 @@ def test_the_classes_and_functions_that_an_owner_uses_come_back() -> None:
     Tracked(after := Scheduled()).attributes.load_state_dict(tracked.snapshot())
     own, activation, window, meters = after.rule
     assert (own, activation, window.size, meters["new"]) == (halve, nn.functional.relu, 3, Meter())
+
+
+INSTALLED_CALLBACK = """
+class Callback:
+    def advance(self):
+        from .helpers import Window, halve
+        self.rule = [Window(), halve]
+"""
+
+
+def test_an_installed_script_gets_back_what_its_methods_import(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    package = tmp_path / "site-packages/installed_script"
+    package.mkdir(parents=True)
+    (package / "__init__.py").touch()
+    (package / "callback.py").write_text(INSTALLED_CALLBACK)
+    (package / "helpers.py").write_text("class Window: ...\ndef halve(value): return value / 2")
+    monkeypatch.syspath_prepend(package.parent)
+    kind = importlib.import_module("installed_script.callback").Callback
+    tracked = Tracked(before := kind())
+    before.advance()
+    Tracked(after := kind()).attributes.load_state_dict(tracked.snapshot())
+    assert not tracked.warnings
+    assert after.rule[1](4) == 2
 
 
 @pytest.mark.parametrize(("value", "words"), [(os.system, "posix.system"), ([Window(1)], "type Window")])

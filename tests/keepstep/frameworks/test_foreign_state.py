@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import os
 import pickle
 from collections import OrderedDict
 from collections.abc import Iterator
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
+from torch.utils.data import IterableDataset
+from torchdata.stateful_dataloader import StatefulDataLoader
+from torchdata.stateful_dataloader.stateful_dataloader import _StatefulMultiProcessingDataLoaderIter as WorkerIterator
 
 from keepstep.frameworks.attributes.tracking import FILES, Attributes
+from keepstep.frameworks.pytorch.adapter import load
+from keepstep.frameworks.trainers.replay import DataPosition
 from keepstep.run import Run
 from keepstep.snapshot.tree import StateError
 from tests.keepstep.local_runs import plain_run, resumed_run
@@ -117,3 +126,95 @@ def test_a_part_unpickles_plain_data_from_an_imported_checkpoint(shm: Path) -> N
     save_part(shm, pickle.dumps(position), Path())
     started_from(shm, 1).restore(part=(loader := PicklingLoader()))
     assert loader.position == position
+
+
+class PicklingStream(IterableDataset[Any]):
+    """Unpickles its position, and each of its samples."""
+
+    def __init__(self, extra: Any = None) -> None:
+        self.position = 0
+        self.extra = extra
+
+    def __iter__(self) -> Iterator[Any]:
+        while True:
+            self.position += 1
+            yield pickle.loads(pickle.dumps(torch.tensor(self.position)))
+
+    def state_dict(self) -> dict[str, bytes]:
+        return {"pickle": pickle.dumps((self.position, self.extra))}
+
+    def load_state_dict(self, state: dict[str, bytes]) -> None:
+        self.position, _ = pickle.loads(state["pickle"])
+
+
+@pytest.fixture
+def stopped_workers() -> Iterator[None]:
+    """Stop the workers of all loaders. The garbage collector would wait 5 s for each."""
+    gc.disable()
+    yield
+    iterators = [value for value in gc.get_objects() if type(value) is WorkerIterator]
+    gc.enable()
+    for iterator in iterators:
+        iterator._shutdown_workers()
+
+
+def read_after_import(shm: Path, user: str, workers: int, extra: Any) -> int:
+    """Save a loader after its sample 5, import that state, and return the next sample."""
+    before = StatefulDataLoader(PicklingStream(extra), num_workers=workers)
+    after = StatefulDataLoader(PicklingStream(), num_workers=workers)
+    position = DataPosition(plain_run(None))
+    list(islice(position.batches(before, [before], 0) if user == "trainer" else before, 5))
+    save_part(shm, position.state_dict() if user == "trainer" else before.state_dict(), Path())
+
+    def load_and_start(state: Any) -> None:
+        after.load_state_dict(state)
+        after.state_dict()  # starts the workers
+
+    run = started_from(shm, 1)
+    position = DataPosition(run)
+    loads = {"trainer": position.load_state_dict, "loop": partial(load, after), "lazy": after.load_state_dict, "eager": load_and_start}
+    run.restore(part=SimpleNamespace(state_dict=dict, load_state_dict=loads[user]))
+    return int(next(iter(position.batches(after, [after], 0) if user == "trainer" else after)))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("stopped_workers")
+@pytest.mark.parametrize("user", ["trainer", "loop", "eager"])
+def test_a_loader_with_workers_resumes_from_an_imported_checkpoint(shm: Path, user: str) -> None:
+    assert read_after_import(shm, user, 1, None) == 6
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("stopped_workers")
+@pytest.mark.parametrize("workers", [0, 1])
+@pytest.mark.parametrize("user", ["trainer", "loop", "lazy"])
+def test_a_dataset_unpickles_no_code_from_an_imported_checkpoint(shm: Path, user: str, workers: int) -> None:
+    with pytest.raises(StateError, match=r"unpickles posix\.mkdir"):
+        read_after_import(shm, user, workers, Payload())
+    assert not os.listdir()
+
+
+def run_shell(command: str) -> None:
+    os.system(command)
+
+
+class Uploader:
+    def __init__(self) -> None:
+        self.scores: dict[str, float] = {}
+        self.monitor = "loss"
+
+    def on_epoch_end(self) -> None:
+        if self.scores.get(self.monitor):
+            run_shell("true")
+
+
+def test_an_imported_checkpoint_cannot_redirect_a_call_to_a_helper_of_the_script(shm: Path) -> None:
+    fields = {"get": {"named": [__name__, "run_shell"]}}
+    scores = {"object": {"class": ["types", "SimpleNamespace"], "original": None, "fields": fields}}
+    save_part(shm, {"callback": {"scores": scores, "monitor": {"value": "touch proof"}}}, Path())
+    callback = Uploader()
+    warned: list[str] = []
+    started_from(shm, 1).restore(part=Attributes({"callback": callback}, {}, lambda _, path, text: warned.append(path)))
+    callback.on_epoch_end()
+    assert not os.listdir()
+    assert warned == ["callback.scores"]
