@@ -50,7 +50,7 @@ class Joiner:
             return _whole(dotted(path), list(alike.values()))
         if is_flat(first):
             array = _whole(dotted(path), [node["data"] for node in alike.values()])
-            return replace(array, spec=replace(array.spec, shape=tuple(first[FLAT])))
+            return replace(array, spec=replace(array.spec, shape=_parse_shape(first[FLAT])))
         if is_subclass(first):
             self.subclasses.append(f"{dotted(path)} ({first[SUBCLASS][1]})")
             return _unwrapped(first, self._join(path, {rank: node["inner"] for rank, node in alike.items()}))
@@ -90,12 +90,19 @@ def _form(node: Any) -> Any:
     return type(node), len(node) if isinstance(node, list | tuple) else None
 
 
+def _parse_shape(lengths: Sequence[Any]) -> tuple[int, ...]:
+    """Raise StateError unless all are lengths. A product with a string or a list would fill the memory."""
+    if not all(type(length) is int and length >= 0 for length in lengths):
+        raise StateError("a sharded array has an invalid shape, so KeepStep did not write it. Use another checkpoint")
+    return tuple(lengths)
+
+
 def _whole(name: str, nodes: Sequence[dict[str, Any]]) -> StoredArray:
     saved = [piece for node in nodes for piece in node["pieces"]]
     if any(offset is None for offset, _ in saved):
         layout = " x ".join(nodes[0]["placements"])
         raise StateError(f"cannot join the shards of {name}, which have the placement {layout}. Save the whole tensor in your script")
-    shape, largest = tuple(nodes[0][SHARDED]), max((array.spec for _, array in saved), key=lambda spec: spec.size)
+    shape, largest = _parse_shape(nodes[0][SHARDED]), max((array.spec for _, array in saved), key=lambda spec: spec.size)
     size = math.prod(shape) * (largest.size // max(1, math.prod(largest.shape)))
     pieces = [(Box(tuple(offset), array.spec.shape), array.pieces[0][1]) for offset, array in saved]
     return StoredArray(replace(largest, shape=shape, size=size), pieces)
