@@ -26,8 +26,7 @@ SHOWS_VARIABLES = "import json, os; open('variables-' + os.environ['RANK'], 'w')
 SMALL = {"framework": "plain", "checkpoint": {}, "resources": {"nodes": 1, "cpus_per_node": 0.25}}
 SHOWS_USER = """
 import getpass, os
-assert os.access(os.environ["HOME"], os.W_OK)
-print(os.getuid(), getpass.getuser(), os.access(os.environ["FILE"], os.R_OK))
+print(os.getuid(), getpass.getuser(), os.access(os.environ["FILE"], os.R_OK), os.access(os.environ["HOME"], os.W_OK))
 """
 
 
@@ -122,8 +121,8 @@ def test_a_submitters_job_never_runs_as_root(site: Server, project: str) -> None
     spec = {"name": "who", "command": ["python", "-c", SHOWS_USER], "env": {"FILE": str(site.state_dir / "token")}, **SMALL}
     job = Job(site, site.http.post("/api/v1/jobs", json=spec, headers=headers).raise_for_status().json()["id"])
     assert job.wait()["state"] == "SUCCEEDED", job.get()["message"]
-    uid, name, reads_token = job.log(0).split()
-    assert (uid != "0", name, reads_token) == (True, f"keepstep-{uid}", "False")
+    uid, name, reads_token, has_home = job.log(0).split()
+    assert (uid != "0", name, reads_token, has_home) == (True, f"keepstep-{uid}", "False", "True")
     assert int(uid) == uid_of(site, project)
 
 
