@@ -281,9 +281,8 @@ class Incident:
     resumed_step: int | None = None
     lost_steps: int | None = None
     restored_from: Source = Source.NONE
-    phases_ms: Annotated[dict[ShortText, float], Limits(20)] = field(
-        default_factory=dict
-    )  # detect, stop, launch, load, restore, first_step
+    # detect, stop, launch, load, restore, first_step
+    phases_ms: Annotated[dict[ShortText, float], Limits(20)] = field(default_factory=dict)
     recovery_seconds: float | None = None  # until the first new step; without reported steps, until the launch
     recovered_at: float | None = None
     number: int = 0  # counts the attempt's restarts of single ranks, from 1; 0: the failure ended the generation

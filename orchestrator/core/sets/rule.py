@@ -66,11 +66,8 @@ def _status(job: Job, roster: Roster, moves: Moves, hold: Hold | None) -> tuple[
         return _S.SUSPENDED, reason, text
     first = None if runs else next((seen.job for seen in roster.active if seen.job and not seen.job.state.final), None)
     stuck = first is not None and first.reason not in (Reason.SUBMITTED, Reason.AT_RUNG, Reason.RESUMED)
-    text = "; ".join(
-        filter(
-            None, (counts, f"{first.name}: {mark_source(first.message, first.message_source)}" if first and stuck else "", roster.problem)
-        )
-    )
+    why_stuck = f"{first.name}: {mark_source(first.message, first.message_source)}" if first and stuck else ""
+    text = "; ".join(filter(None, (counts, why_stuck, roster.problem)))
     if job.started_at is None and not roster.counts.keys() - {_S.PENDING}:
         return _S.PENDING, first.reason if first else Reason.SUBMITTED, text
     return _S.RUNNING, Reason.TRAINING, text
