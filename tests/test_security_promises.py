@@ -30,7 +30,7 @@ PROMISES = {
         "cluster/test_isolation.py::test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing",
         "workers/system/test_unix_users.py::test_no_link_can_make_it_read_its_own_memory",
         "api/people/test_job_rights.py::test_a_link_into_the_jobs_own_mounts_leads_to_no_other_files",
-        "workers/agent/test_home_folder.py::test_a_planted_home_is_refused",
+        "workers/agent/test_isolate.py::test_logins_never_come_from_a_planted_home",
     ],
     "All other files, from what a job does to its folder": [
         "api/people/test_job_rights.py::test_a_link_into_the_jobs_own_mounts_leads_to_no_other_files",

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
 import pwd
 from dataclasses import dataclass
 from pathlib import Path
 
+from workers.checkpoint.storage import local_path
 from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.preparation import cache
 from workers.system import memory_limits
-from workers.system.file_rights import FileUser, file_rights_of
 from workers.system.memory_limits import LauncherCgroups
-from workers.system.private_files import make_private, owner
-from workers.system.processes import make_folders, record_group
+from workers.system.private_files import claim_folder, make_private
+from workers.system.processes import LINKS, SHM, TMP, USERS_TMP, make_folders, record_group
 from workers.system.unix_users import (
     CODE_FOLDERS,
     MOVE_CODE,
@@ -28,37 +29,56 @@ from workers.system.unix_users import (
     find_user,
     hand_over,
     make_account,
+    of_user,
     switch_to,
 )
+
+REFUSALS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)  # the last one: a container lacks the uid
 
 
 @dataclass(frozen=True)
 class Isolation:
-    """``problem``: why the job must not run here. ``warning``: what is not enforced. ``key``: signs files that the job must not forge."""
+    """``problem``: why the job must not run here. ``warning``: what is not enforced. ``key``: signs files that the job must not forge.
+
+    ``may_pass``: the problem may be an outage or a fault of this node, so the job deserves another attempt."""
 
     problem: str | None = None
     warning: str | None = None
     key: bytes = b""
     cgroups: LauncherCgroups | None = None
+    may_pass: bool = False
 
 
 def isolate(spec: GroupSpec, mark: str | None = None) -> Isolation:
     """Become the job's Unix user, if it has one. ``mark``: of the agent's node; None for a coordinator."""
     user = spec.unix_user
     if user is None or (user.optional and os.geteuid() != 0):
-        return Isolation()
+        return _keep_user(mark)
+    may_pass = False
     try:
         return _become_user(user, spec, mark)
     except CannotSwitch as error:
         problem = f"the job's project runs as a Unix user, but {error}"
     except OSError as error:
         problem = f"cannot run as the Unix user {user.name}: {error}"
+        # A wrong setup already shows in the coordinator of a new job.
+        may_pass = error.errno not in REFUSALS or mark is not None or spec.first_generation > 0
         if os.geteuid() == 0:
             problem += ". Root must be able to write in the storage. In a container, project_uids must be among its ids"
     if os.geteuid() == 0:
         with contextlib.suppress(OSError, CannotSwitch):
             switch_to(NOBODY)  # even a refused job has paths that this process would open
-    return Isolation(problem, key=os.urandom(32))
+    return Isolation(problem, key=os.urandom(32), may_pass=may_pass)
+
+
+def _keep_user(mark: str | None) -> Isolation:
+    """Make the node's folders before the agent reads a state there. Another user could have planted one."""
+    try:
+        if mark:
+            make_folders(mark)
+    except OSError:  # the agent tries again, and reports it
+        return Isolation(key=os.urandom(32))
+    return Isolation()
 
 
 def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation:
@@ -72,13 +92,13 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     else:
         home = _beside_cache(f"-home.{user.uid}") or Path(f"/var/tmp/keepstep-home.{user.uid}")
         account = make_account(user.name, user.uid, home)
-        _claim_home(home, user.uid)
+        _hold_folder(home, account)  # even a coordinator or a refused agent runs the programs that the logins there name
     key = derived_key(mark or spec.key)
     _hand_over_storage(user, spec, account)
     cgroups, warning = None, None
     if mark:
         record_group(mark)
-        _prepare_local_folders(account, home)
+        _prepare_local_folders(account, home, spec)
         try:
             cgroups = memory_limits.limit_job(mark, int(spec.resources.memory_gb * 2**30), account.pw_uid)
         except OSError as error:
@@ -96,17 +116,12 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     return Isolation(None, warning, key, cgroups)
 
 
-def _claim_home(home: Path, uid: int) -> None:
-    """Where all users can write, create the home folder before another one does. Raises CannotSwitch, OSError.
-
-    This comes before the switch: even a coordinator or a refused agent runs the programs that the logins in that folder name."""
-    if not home.parent.stat().st_mode & 0o002:
+def _hold_folder(folder: Path, account: pwd.struct_passwd) -> None:
+    """Where all users can write, make the folder the user's, whoever came first. Raises OSError."""
+    if not (folder.parent.is_dir() and folder.parent.stat().st_mode & 0o002):
         return
-    with file_rights_of(FileUser(uid, uid)), contextlib.suppress(FileExistsError):
-        home.mkdir(mode=0o700)
-    if home.lstat().st_uid != uid:
-        raise CannotSwitch(f"its home folder belongs to {owner(home)}; run `sudo rm -r {home}`")
-    held = os.open(home, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)  # until this process ends
+    claim_folder(folder, account.pw_uid, account.pw_gid)
+    held = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)  # until this process ends
     with contextlib.suppress(BlockingIOError):
         fcntl.flock(held, fcntl.LOCK_SH | fcntl.LOCK_NB)  # or systemd-tmpfiles would free the name
 
@@ -120,8 +135,11 @@ def _hand_over_storage(user: UnixUser, spec: GroupSpec, account: pwd.struct_pass
 
 
 def _require_access(folder: Path, remedy: str) -> None:
-    if not os.access(folder, os.R_OK | os.X_OK):
-        raise CannotSwitch(f"that user cannot read {folder}; ask an admin to {remedy}")
+    """Raises CannotSwitch, and OSError in an outage."""
+    try:
+        os.close(os.open(f"{folder}/.", os.O_RDONLY))
+    except PermissionError:
+        raise CannotSwitch(f"that user cannot read {folder}; ask an admin to {remedy}") from None
 
 
 def _beside_cache(suffix: str) -> Path | None:
@@ -132,10 +150,19 @@ def _beside_cache(suffix: str) -> Path | None:
     return folder if all(above.is_dir() and above.stat().st_mode & 0o001 for above in folder.parents) else None
 
 
-def _prepare_local_folders(account: pwd.struct_passwd, home: Path | None) -> None:
-    """Choose the user's cache. Create it and the ``home`` folder where the user cannot."""
+def _prepare_local_folders(account: pwd.struct_passwd, home: Path | None, spec: GroupSpec) -> None:
+    """Choose the user's cache. Create its folders where it cannot, or where another user could come first."""
     own_cache = _beside_cache(f".{account.pw_uid}")
     os.environ[cache.ROOT] = str(own_cache or "")
     for folder in filter(None, (own_cache, home)):
         if not folder.parent.stat().st_mode & 0o002:
             hand_over(folder, account)
+    roots = [SHM, TMP]
+    if local_path(spec.storage_url) is None:
+        roots.append(USERS_TMP)
+    if spec.inputs:
+        roots.append(LINKS)
+    for root in roots:
+        _hold_folder(of_user(root, account.pw_uid), account)
+    with contextlib.suppress(OSError):  # most jobs can do without, and the others report it
+        claim_folder(own_cache or cache.default_root(account.pw_uid), account.pw_uid, account.pw_gid)

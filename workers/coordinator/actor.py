@@ -82,7 +82,7 @@ class Coordinator:
         arguments: tuple[GroupSpec, Secrets, int] = joined(pieces)
         spec, secrets, fence = arguments
         check_schema(spec)
-        self.spec, self._refusal = spec, isolate(spec).problem
+        self.spec, self._isolation = spec, isolate(spec)
         gc.set_threshold(max(gc.get_threshold()[0], 20 * spec.processes))  # or the collector scans all reports again and again
         self.clock = SteadyClock()
         self.shell = Shell(spec, fence, self.clock.now())
@@ -184,8 +184,9 @@ class Coordinator:
         """Find or create the agents, restore the newest saved state, and lead with a higher term."""
         found = await self.agents.find(lambda: self.shell.end_request is not None)
         self.clock.reach(self.shell.take_over(found.values(), self.clock.now()))
-        if self._refusal and self.group.outcome is None:
-            self.shell.group = self.group.close(self.clock.now(), Outcome.FAILED, Reason.CANNOT_START, self._refusal)
+        if self._isolation.problem and self.group.outcome is None:
+            outcome = Outcome.LOST if self._isolation.may_pass else Outcome.FAILED
+            self.shell.group = self.group.close(self.clock.now(), outcome, Reason.CANNOT_START, self._isolation.problem)
         await self.agents.lead(self.shell.term, found)
 
     # orders

@@ -28,12 +28,11 @@ from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import engines
 from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
 from workers.preparation.engines import APPTAINER, ENGINE, ENGINES, OPTIONS, Engine
-from workers.preparation.inputs import LINKS
 from workers.preparation.interpreter import OLDEST, Interpreter
 from workers.preparation.pulling import Images
 from workers.preparation.uv import index_variables
 from workers.system.private_files import make_private
-from workers.system.processes import SHM, USERS_TMP
+from workers.system.processes import LINKS, SHM, USERS_TMP
 from workers.system.unix_users import own
 
 _NO_PROGRAM = re.compile(r"executable file.* not found|(exec|stat)\b.*python3?\b.*no such file or directory", re.IGNORECASE)

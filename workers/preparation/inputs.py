@@ -14,7 +14,6 @@ import errno
 import fcntl
 import hashlib
 import itertools
-import os
 import shutil
 import threading
 import time
@@ -36,11 +35,11 @@ from workers.preparation.sources import Source, Task, source_of
 from workers.system.background import start_thread
 from workers.system.descriptors import path_of
 from workers.system.private_files import make_private
+from workers.system.processes import LINKS
 from workers.system.unix_users import own
 
 T = TypeVar("T")
 FOLDER = "inputs"  # in the job's folder, and in the working directory
-LINKS = Path(f"/tmp/keepstep-{os.geteuid()}-inputs")  # not below TMPDIR, which may differ between nodes
 THREADS = 32
 SHOW_S = 5.0  # between reports of progress
 

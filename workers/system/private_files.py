@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
+import errno
 import fcntl
 import os
 import pwd
 import shutil
 import stat
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 OTHERS, STRANGERS = 0o077, 0o007  # all but the owner; all but the owner and the group
+ROOTS_PREFIX = "keepstep-0"  # of root's folders in /dev/shm, /tmp and /var/tmp
+CLAIM_TRIES = 100
+_AT_FDCWD, _RENAME_NOREPLACE, _RENAME_EXCHANGE = -100, 1, 2  # from renameat2(2), which Python does not offer
 
 
 def private_file(path: str, flags: int) -> int:
@@ -36,13 +42,49 @@ def make_private(folder: Path) -> None:
     """Make a folder that only its owner can enter, or restrict an existing one. Use it where others can write and guess the name, as in
     /tmp.
 
-    Raises PermissionError if another user owns it."""
+    Raises PermissionError if another user owns it. Root takes its standard names back instead."""
+    if os.geteuid() == 0 and folder.name.startswith(ROOTS_PREFIX):
+        claim_folder(folder, 0, os.getegid())
     with contextlib.suppress(FileExistsError):
         folder.mkdir(parents=True, mode=0o700)
     if (problem := ownership_problem(folder)) is not None:
         raise PermissionError("; ".join(problem))
     if folder.stat().st_mode & OTHERS:
         folder.chmod(0o700)
+
+
+def claim_folder(folder: Path, uid: int, gid: int) -> None:
+    """As root, create a private folder for a user, if all users can write above it. Raises OSError.
+
+    What another user has put there becomes ``NAME.taken-*``. The name is never free meanwhile, or that user could take it again."""
+    if not (folder.parent.is_dir() and folder.parent.stat().st_mode & 0o002):
+        return
+    with contextlib.suppress(FileNotFoundError):
+        if folder.lstat().st_uid == uid:
+            return
+    new = Path(tempfile.mkdtemp(prefix=f"{folder.name}.taken-", dir=folder.parent))
+    try:
+        os.lchown(new, uid, gid)
+        for _ in range(CLAIM_TRIES):
+            with contextlib.suppress(FileNotFoundError, FileExistsError):  # the name has changed hands meanwhile
+                if not os.path.lexists(folder):
+                    _rename(new, folder, _RENAME_NOREPLACE)
+                elif folder.lstat().st_uid != uid:
+                    _rename(new, folder, _RENAME_EXCHANGE)
+                return
+        raise OSError(f"another user keeps creating {folder}; end that user's program")
+    finally:
+        with contextlib.suppress(OSError):
+            new.rmdir()
+
+
+def _rename(source: Path, target: Path, flag: int) -> None:
+    if ctypes.CDLL(None, use_errno=True).renameat2(_AT_FDCWD, bytes(source), _AT_FDCWD, bytes(target), flag) == 0:
+        return
+    number = ctypes.get_errno()
+    if number not in (errno.EINVAL, errno.ENOSYS):
+        raise OSError(number, os.strerror(number), str(target))
+    source.rename(target)  # without these flags, as on NFS, we get only a free name or an empty folder
 
 
 def ownership_problem(folder: Path) -> tuple[str, str] | None:

@@ -33,9 +33,10 @@ SHM = Path(os.environ.get(SHM_ROOT) or f"/dev/shm/keepstep-{os.geteuid()}")  # c
 TMP_ROOT = "KEEPSTEP_TMP_ROOT"  # likewise
 USERS_TMP = Path(tempfile.gettempdir()) / f"keepstep-{os.geteuid()}"
 TMP = Path(os.environ.get(TMP_ROOT) or USERS_TMP)
+LINKS = Path(f"/tmp/keepstep-{os.geteuid()}-inputs")  # not below TMPDIR, which may differ between nodes
 SHARED = Path("/dev/shm")
 REMOVE_TIMEOUT_S = 2.0
-_MARKED = f"{MARK}=".encode()
+ENVIRONMENT_BYTES = 6 << 20  # the most that exec accepts; afterward, a process can declare terabytes to be its environment
 _NODE_MARK = re.compile(rf"({JOB}\.[1-9][0-9]{{0,8}})\.\d+@(.+)")  # the attempt as ``group_key`` writes it
 
 
@@ -46,7 +47,7 @@ def node_mark(key: str, index: int, owner: str) -> str:
 
 def temporary_folder(mark: str) -> Path:
     """Return the folder for temporary files of a node. Its name is short because Unix socket paths end at 107 bytes."""
-    return own(TMP) / blake2b(mark.encode(), digest_size=4).hexdigest()
+    return own(TMP) / blake2b(os.fsencode(mark), digest_size=4).hexdigest()
 
 
 def make_folders(mark: str) -> None:
@@ -79,10 +80,18 @@ def _marks() -> Iterator[tuple[int, str]]:
     """Yield the pid and the mark of each process that has one. A process can clear its environment, but not leave its cgroup."""
     yield from memory_limits.members()
     for pid in filter(str.isdigit, os.listdir("/proc")):
-        with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", "rb") as file:
-            for item in file.read().split(b"\0"):
-                if item.startswith(_MARKED):
-                    yield int(pid), item.removeprefix(_MARKED).decode(errors="replace")
+        if (mark := read_variable(int(pid), MARK)) is not None:
+            yield int(pid), mark
+
+
+def read_variable(pid: int, name: str) -> str | None:
+    """Return a variable with which a process has started. None if it has none of this name, is gone, or is closed to us."""
+    environment = bytearray(b"\0")
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", "rb", buffering=0) as file:
+        while len(environment) < ENVIRONMENT_BYTES and (chunk := file.read(1 << 16)):
+            environment += chunk
+    _, found, rest = environment.partition(f"\0{name}=".encode())
+    return rest.partition(b"\0")[0].decode(errors="replace") if found else None
 
 
 def inodes_being_written(pids: Sequence[int]) -> set[int]:
@@ -156,9 +165,10 @@ def _remove_isolated(key: str) -> None:
     job = key.partition(".")[0]
     is_over = re.fullmatch(JOB, job) is not None and not group_processes(job)
     for root, uid in (of_other_users(SHM) | of_other_users(TMP) | of_other_users(USERS_TMP)).items():
-        marks = list(root.glob(f"{key}[.@]*"))
-        paths = [*marks, *(root / temporary_folder(mark.name).name for mark in marks)]
-        remove_as(uid, [*paths, root / job, *SHARED.glob(f"*{job}*")] if is_over else paths)
+        with contextlib.suppress(OSError):  # the user can replace its folder at any moment
+            marks = list(root.glob(f"{key}[.@]*"))
+            paths = [*marks, *(root / temporary_folder(mark.name).name for mark in marks)]
+            remove_as(uid, [*paths, root / job, *SHARED.glob(f"*{job}*")] if is_over else paths)
 
 
 def leftover_groups(owner: str) -> set[str]:

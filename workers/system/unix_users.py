@@ -53,12 +53,17 @@ def own(folder: Path) -> Path:
     return folder.with_name(folder.name + _suffix)
 
 
+def of_user(folder: Path, uid: int) -> Path:
+    """Return what ``own`` returns after the switch to this user."""
+    return folder.with_name(f"{folder.name}.{uid}")
+
+
 def of_other_users(folder: Path) -> dict[Path, int]:
     """Return what ``own`` has made of this folder for the users of projects, each with its user's id. Empty unless we are root."""
     found = {}
     for path in folder.parent.glob(f"{folder.name}.[1-9]*") if os.geteuid() == 0 else ():
         with contextlib.suppress(OSError):
-            if stat.S_ISDIR((info := path.lstat()).st_mode) and path.suffix == f".{info.st_uid}":
+            if stat.S_ISDIR((info := path.lstat()).st_mode) and path == of_user(folder, info.st_uid):
                 found[path] = info.st_uid
     return found
 

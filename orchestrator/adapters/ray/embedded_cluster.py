@@ -32,8 +32,8 @@ from orchestrator.errors import Unavailable
 from workers.contract.messages import SCHEMA
 from workers.preparation import cache, engines
 from workers.system import memory_limits
-from workers.system.private_files import make_private, private_file, remove_own
-from workers.system.processes import CLUSTER_MARK, SHM_ROOT, TMP_ROOT, remove_home, sweep
+from workers.system.private_files import is_own_folder, make_private, private_file, remove_own
+from workers.system.processes import CLUSTER_MARK, SHM_ROOT, TMP_ROOT, read_variable, remove_home, sweep
 from workers.system.unix_users import of_other_users, remove_as
 
 _log = logging.getLogger(__name__)
@@ -209,8 +209,9 @@ def stop(state_dir: Path) -> bool:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         psutil.wait_procs(living, timeout=KILL_INTERVAL_S)
-    for name in [mark.name for root in of_other_users(shared_memory(cluster.id)) for mark in root.glob("job-*")]:
-        sweep(name)  # their cgroups
+    for record in temporary_files(cluster.id).glob("job-*"):
+        if is_own_folder(temporary_files(cluster.id)) and is_own_folder(record):  # see ``record_group``
+            sweep(record.name)  # its cgroup
     uids = of_other_users(temporary_files(cluster.id)).values()
     for uid, cgroup in memory_limits.warm_cgroups().items():
         if uid in uids:
@@ -313,7 +314,7 @@ def _processes(cluster_id: str) -> set[psutil.Process]:
     marked: set[psutil.Process] = set()
     for process in psutil.process_iter():
         try:
-            if process.environ().get(CLUSTER_MARK) == cluster_id and process.status() != psutil.STATUS_ZOMBIE:
+            if read_variable(process.pid, CLUSTER_MARK) == cluster_id and process.status() != psutil.STATUS_ZOMBIE:
                 marked |= {process, *process.children(recursive=True)}
         except (psutil.NoSuchProcess, psutil.AccessDenied):
             continue

@@ -8,8 +8,10 @@ import re
 import signal
 import stat
 import subprocess
+import sys
 import threading
 import time
+import tracemalloc
 import uuid
 from base64 import b32encode
 from collections.abc import Callable, Iterator
@@ -21,9 +23,19 @@ from keepstep.launcher.process_tree import os_state
 from tests.users import AS_NOBODY, NOBODY, needs_root
 from workers.system import processes
 from workers.system.processes import MARK, end_group, group_processes, leftover_groups, make_folders, node_mark, remove_folders, sweep
+from workers.system.unix_users import of_other_users
 
 Start = Callable[[str | None], int]
 LONG = "600"
+# PR_SET_MM_MAP of prctl(2) needs no privilege.
+HUGE_ENVIRONMENT = """
+import ctypes, mmap, struct, sys
+area = mmap.mmap(-1, 64 << 20, mmap.MAP_PRIVATE)
+start = ctypes.addressof(ctypes.c_char.from_buffer(area))
+layout = struct.pack("12QIi", start, start + 1, *[start] * 8, start + len(area), 0, 0, -1)
+print(ctypes.CDLL(None).prctl(35, 14, layout, len(layout), 0), flush=True)
+sys.stdin.read()
+"""
 
 
 @pytest.fixture
@@ -327,3 +339,35 @@ def test_what_another_user_has_in_shared_memory_under_the_name_of_a_job_stays(
         os.chown(tmp_path / name, NOBODY, NOBODY)
     remove_folders(f"{job}.1")
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["file", f"{job}-file", f"{job}-folder"]
+
+
+@needs_root
+def test_no_name_in_a_users_folder_makes_a_sweep_fail(roots: tuple[Path, Path], job: str) -> None:
+    """The job, of any project, could then neither end nor start again."""
+    theirs = Path(f"{roots[0]}.{NOBODY}")
+    (theirs / os.fsdecode(job.encode() + b".1.\xff")).mkdir(parents=True)
+    os.chown(theirs, NOBODY, NOBODY)
+    assert sweep(f"{job}.1") == []
+
+
+@needs_root
+def test_a_user_cannot_multiply_the_folders_that_root_cleans(tmp_path: Path) -> None:
+    for name in (f"shm.{NOBODY}", f"shm.1.{NOBODY}"):
+        (tmp_path / name).mkdir()
+        os.chown(tmp_path / name, NOBODY, NOBODY)
+    assert of_other_users(tmp_path / "shm") == {tmp_path / f"shm.{NOBODY}": NOBODY}
+
+
+@pytest.mark.slow
+def test_a_process_cannot_choose_the_memory_that_a_search_takes(job: str) -> None:
+    with subprocess.Popen([sys.executable, "-c", HUGE_ENVIRONMENT], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as hostile:
+        assert hostile.stdout is not None
+        if int(hostile.stdout.readline()):
+            pytest.skip("this kernel lets no process move its environment")
+        tracemalloc.start()
+        try:
+            group_processes(job)
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert peak < 32 << 20
