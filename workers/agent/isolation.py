@@ -7,6 +7,7 @@ import errno
 import fcntl
 import os
 import pwd
+import time
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -33,6 +34,7 @@ from workers.system.unix_users import (
     switch_to,
 )
 
+STORAGE_PAUSES_S = (1.0, 4.0)  # between tries; as patient as an agent without a Unix user
 REFUSALS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)  # the last one: a container lacks the uid
 
 
@@ -94,7 +96,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
         account = make_account(user.name, user.uid, home)
         _hold_folder(home, account)  # even a coordinator or a refused agent runs the programs that the logins there name
     key = derived_key(mark or spec.key)
-    _hand_over_storage(user, spec, account)
+    _hand_over_with_retries(user, spec, account)
     cgroups, warning = None, None
     if mark:
         record_group(mark)
@@ -124,6 +126,15 @@ def _hold_folder(folder: Path, account: pwd.struct_passwd) -> None:
     held = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)  # until this process ends
     with contextlib.suppress(BlockingIOError):
         fcntl.flock(held, fcntl.LOCK_SH | fcntl.LOCK_NB)  # or systemd-tmpfiles would free the name
+
+
+def _hand_over_with_retries(user: UnixUser, spec: GroupSpec, account: pwd.struct_passwd) -> None:
+    for pause in STORAGE_PAUSES_S:
+        with contextlib.suppress(OSError):
+            _hand_over_storage(user, spec, account)
+            return
+        time.sleep(pause)
+    _hand_over_storage(user, spec, account)
 
 
 def _hand_over_storage(user: UnixUser, spec: GroupSpec, account: pwd.struct_passwd) -> None:

@@ -26,9 +26,10 @@ MARK = "job-isolatetests.1.0@us"
 ISOLATES = f"""
 import json, os, sys
 from tests.workers.make import spec
-from workers.agent.isolation import isolate
+from workers.agent import isolation
 from workers.contract.group_spec import UnixUser
-found = isolate(spec(unix_user=UnixUser("ks-vision", True, {UID}), storage_url=sys.argv[1]), *sys.argv[2:])
+isolation.STORAGE_PAUSES_S = (0,)
+found = isolation.isolate(spec(unix_user=UnixUser("ks-vision", True, {UID}), storage_url=sys.argv[1]), *sys.argv[2:])
 print(json.dumps(vars(found) | dict(uid=os.getuid(), logins=os.environ["AWS_CONFIG_FILE"]), default=str))
 """
 
