@@ -83,7 +83,7 @@ class _ReportValidator:
 
     def validate(self, view: GroupView) -> GroupView:
         try:
-            report, self._problems = sanitize(GroupReport, view.report, "report")
+            report, self._problems = sanitize(GroupReport, self._skip_history(view.report), "report")
         except ValueError as error:
             return refuse_report(view, str(error))
         if (report.job_id, report.attempt) != (self._job.id, self._attempt.number):
@@ -93,6 +93,18 @@ class _ReportValidator:
             report = replace(report, reason=Reason.USER_ERROR)  # the group has ended in any case
         report = self._drop_invalid_parts(report)
         return replace(view, report=report, invalid=next(iter(self._problems), None))
+
+    def _skip_history(self, report: object) -> object:
+        """Each report repeats hundreds of saved records. Validating them again would take most of a pass."""
+        if not isinstance(report, GroupReport):
+            return report
+        news = {
+            "checkpoints": _skip_saved(report.checkpoints, "committed_at", self._attempt.checkpoints_seen),
+            "checks": _skip_saved(report.checks, "at", self._attempt.checks_seen),
+        }
+        if self._job.turn.can_resume is not None:  # it depends on all warnings, also those that release 0.1 has saved
+            news["events"] = _skip_saved(report.events, "seq", self._attempt.events_seen)
+        return vars(report) | news
 
     def _drop_invalid_parts(self, report: GroupReport) -> GroupReport:
         if report.nodes is not None and not self._fits_spec(report.nodes, report.phase):
@@ -157,6 +169,15 @@ class _ReportValidator:
     def _is_own_checkpoint(self, record: CheckpointRecord) -> bool:
         path = record.url[len(self._folder) :]
         return record.job_id == self._job.id and record.url.startswith(self._folder) and re.fullmatch(_CHECKPOINT_PATH, path) is not None
+
+
+def _skip_saved(records: object, field: str, saved: float | None) -> object:
+    """Return unvalidated ``records`` from the newest saved one on, whose ``field`` has the value ``saved``."""
+    if saved is not None and isinstance(records, tuple):
+        for index in reversed(range(len(records))):
+            if getattr(records[index], field, None) == saved:
+                return records[index:]
+    return records
 
 
 def _normalize_url(url: str) -> str:

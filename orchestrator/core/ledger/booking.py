@@ -23,7 +23,7 @@ from orchestrator.core.states import AttemptState, JobState
 from orchestrator.core.unsaved_work import with_lost_work
 from orchestrator.core.without_group import waiting_since
 from workers.contract.messages import NodeReport, Outcome
-from workers.contract.timesheet import Bucket, Timesheet
+from workers.contract.timesheet import TIMED_BUCKETS, Bucket, Timesheet
 
 EVERY_S = 30.0  # between two bookings of a job that has no other news
 POST_S = 5.0  # while a job just trains, its periods may lag this far behind its meter, which saves a statement per pass
@@ -86,7 +86,7 @@ def book_late(attempt: Attempt, sheet: Timesheet, ended_by: float) -> tuple[Atte
 
     The job can forge that file. So a sheet is ignored if it takes back settled or watched time, or runs past ``ended_by``."""
     numbers = (*sheet.settled.values(), sheet.pending_s, sheet.age_s, sheet.steps, sheet.opened_at)
-    if (meter := attempt.meter) is None or not all(-TINY_S <= number <= LARGEST for number in numbers):
+    if (meter := attempt.meter) is None or not _is_billable(sheet) or not all(-TINY_S <= number <= LARGEST for number in numbers):
         return attempt, ()
     corrected = _adopt(meter, sheet, attempt.created_at)
     settled_s = meter.held_s - meter.unreported_s - (meter.sheet or Timesheet()).pending_s
@@ -164,11 +164,16 @@ def _read(meter: Meter, attempt: Attempt, view: GroupView, now: float) -> Meter:
     if report is None or report.timesheet is None or (report.version < attempt.report_version and report.outcome is None):
         return meter
     adopted = _adopt(meter, report.timesheet, attempt.created_at)
-    if adopted.held_s > max(now - attempt.created_at, observed_s) + CLOCK_SKEW_S:
+    if not _is_billable(report.timesheet) or adopted.held_s > max(now - attempt.created_at, observed_s) + CLOCK_SKEW_S:
         return replace(meter, was_overruled=True)
     if _falls_short(adopted):
         return replace(adopted, unreported_s=observed_s - adopted.held_s, was_overruled=True)
     return adopted
+
+
+def _is_billable(sheet: Timesheet) -> bool:
+    """The ledger keeps no seconds for the other buckets, so time in them would be free."""
+    return all(bucket in TIMED_BUCKETS for bucket in (*sheet.settled, sheet.pending))
 
 
 def _falls_short(meter: Meter) -> bool:

@@ -14,6 +14,7 @@ from orchestrator.adapters.db.engine import writing
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, AUDIT, JOBS, NOTICES
 from orchestrator.core.actions import JobStep
+from orchestrator.core.ledger.booking import book_late
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.model import Event, GroupView, Job
 from orchestrator.core.states import JobState
@@ -21,6 +22,7 @@ from orchestrator.errors import Refused, Unreadable
 from orchestrator.jobs.live import Live
 from tests.orchestrator.control_plane import Place
 from workers.contract.messages import (
+    CheckpointCheck,
     CheckpointRecord,
     FailureClass,
     FollowUp,
@@ -100,6 +102,8 @@ LIES = {
     "no nodes": {"nodes": NodeReport(frozenset(), 1)},
     "all nodes lost": {"nodes": NodeReport(frozenset({0}), 1, gone=frozenset({0}))},
     "no time": {"timesheet": Timesheet()},
+    "time without a price": {"timesheet": Timesheet({Bucket.SPARE: 120.0})},
+    "pending time without a price": {"timesheet": Timesheet(pending=Bucket.IDLE_GPUS, pending_s=120.0)},
     "a week": {"timesheet": Timesheet({Bucket.PRODUCTIVE: 7 * 86_400.0})},
 }
 
@@ -178,6 +182,20 @@ def test_a_notice_quotes_little_of_a_job_and_says_so(hostile: HostileJob) -> Non
     assert len(notice.text) < 600
 
 
+def test_saved_records_are_not_validated_again(hostile: HostileJob) -> None:
+    first, now, folder = hostile.store.attempt(hostile.id, 1).events_seen + 1, hostile.clock.at, f"/storage/jobs/{hostile.id}"
+    history = {
+        "events": tuple(GroupEvent(first + n, now, "StateNotSaved", "") for n in range(4)),
+        "checkpoints": tuple(CheckpointRecord(hostile.id, 1, 0, n, f"{folder}/{n}", 1, 1, 1, now + n, 1.0) for n in range(4)),
+        "checks": tuple(CheckpointCheck(f"{folder}/{n}", now + n, None) for n in range(4)),
+    }
+    hostile.report(**{name: records[:3] for name, records in history.items()})
+    hostile.forged = history
+    report = hostile.loop._observer.world(None).groups[hostile.id, 1].report
+    for name, records in history.items():
+        assert getattr(report, name) == records[2:]
+
+
 def test_a_flood_of_events_is_stopped(hostile: HostileJob) -> None:
     for _ in range(3):
         hostile.report_events("ColdStart", FORGED * 500, count=150)
@@ -204,3 +222,10 @@ def test_a_job_cannot_change_the_command_that_is_recorded_for_a_user(hostile: Ho
     with pytest.raises(Refused, match="the job"):
         Live(hostile.service, hostile.cluster, hostile.clock).open(hostile.id, 0, ["echo", "hello"], None)
     assert not hostile.events("ran a command")
+
+
+def test_a_timesheet_from_storage_cannot_make_time_free(hostile: HostileJob) -> None:
+    hostile.look(4, 30)
+    attempt = hostile.store.attempt(hostile.id, 1)
+    forged = replace(attempt.meter.sheet, settled={Bucket.SPARE: attempt.meter.held_s}, pending_s=0.0)
+    assert book_late(attempt, forged, hostile.clock.at) == (attempt, ())
