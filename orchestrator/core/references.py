@@ -13,6 +13,8 @@ from orchestrator.core.spec_inputs import JobOutput
 from orchestrator.core.studies.compare import rivals
 from workers.contract.messages import Origin
 
+ALL_CHECKPOINTS = "*"
+
 
 class ReferenceKind(StrEnum):
     """The field of the spec that needs the data. It decides how long the reference holds."""
@@ -25,7 +27,8 @@ class ReferenceKind(StrEnum):
 
 @dataclass(frozen=True)
 class DataReference:
-    """``source``: a job's id, ``upload://ID`` or a bundle's sha256. ``checkpoint``: the name of a checkpoint's folder in that job."""
+    """``source``: a job's id, ``upload://ID`` or a bundle's sha256. ``checkpoint``: the name of a checkpoint's folder in that job,
+    or ALL_CHECKPOINTS."""
 
     kind: ReferenceKind
     source: str
@@ -76,6 +79,13 @@ def explain_missing_pin(job_id: str, state: str, step: int) -> str:
     return (
         f"job {job_id} is {state} and may remove this checkpoint before the new job reads it; "
         f"pin it first: `keepstep checkpoints pin {job_id} {step}`"
+    )
+
+
+def explain_pruned_folder(job_id: str, state: str) -> str:
+    return (
+        f"job {job_id} is {state} and may remove checkpoints from this folder while the new job reads it; "
+        f"name a pinned checkpoint or another subfolder, or add `after: [{{job: {job_id}}}]`"
     )
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
 from pathlib import Path
 
 from keepstep.client.upload_manifest import SCHEME
@@ -14,7 +15,7 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.access import Permission
 from orchestrator.core.group_spec import Roots, storage_url
 from orchestrator.core.model import Checkpoint
-from orchestrator.core.references import DataReference, DependentJob, ReferenceKind, list_named_references, list_paths
+from orchestrator.core.references import ALL_CHECKPOINTS, DataReference, DependentJob, ReferenceKind, list_named_references, list_paths
 from orchestrator.core.spec import JOB_ID, JobSpec
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.errors import Refused, Unavailable
@@ -68,8 +69,7 @@ class DataReferences(OnBehalf):
                 continue
             names = _split_below(place, storage_url(owner.id, owner.spec, self._roots))
             if names is not None:
-                in_checkpoint = len(names) > 1 and names[0] == FOLDER and parse_name(names[1]) is not None
-                yield DataReference(kind, owner.id, names[1] if in_checkpoint else "")
+                yield DataReference(kind, owner.id, _find_checkpoint(kind, names))
 
     def refuse_nested_storage(self, spec: JobSpec) -> None:
         """Raise InvalidSpec if the job would store its files inside the folder of another job or an upload."""
@@ -114,13 +114,29 @@ class DataReferences(OnBehalf):
         """Record the references of jobs from older versions. Their servers may still add jobs after the database is upgraded."""
         table = self._store.references
         job_ids = table.list_unrecorded()
+        resolve_storage = cache(self._resolve_old_storage)  # many jobs share one, and it may hang
         for first in range(0, len(job_ids), BATCH):
             jobs = table.read_definitions(job_ids[first : first + BATCH])
-            table.record({job.id: self._find_references(job) for job in jobs})
+            table.record({job.id: self._find_references(job, resolve_storage) for job in jobs})
 
-    def _find_references(self, job: JobDefinition) -> set[DataReference]:
-        paths = [(kind, url) for kind, url in list_paths(job.spec, job.origin) if job.ended_at is None or kind is not ReferenceKind.INPUT]
-        return {*list_named_references(job.spec, job.origin), *self.acting_for(SERVER).resolve_paths(paths)}
+    def _find_references(self, job: JobDefinition, resolve_storage: Callable[[str], set[DataReference]]) -> set[DataReference]:
+        """Of its paths, an ended job needs only its storage and a checkpoint in a bundle."""
+        references = set(list_named_references(job.spec, job.origin))
+        for kind, url in list_paths(job.spec, job.origin):
+            if job.ended_at is None or url.startswith(self._roots.bundles):
+                references |= self.acting_for(SERVER).resolve_paths([(kind, url)])
+            elif kind is ReferenceKind.STORAGE:
+                references |= resolve_storage(url)
+        return references
+
+    def _resolve_old_storage(self, url: str) -> set[DataReference]:
+        """If an ended job's storage hangs, keep the jobs whose ids are in its path. A mount that is gone must not block all deletions."""
+        try:
+            return self.acting_for(SERVER).resolve_paths([(ReferenceKind.STORAGE, url)])
+        except Unavailable as error:
+            if not isinstance(error.__cause__, TimeoutError):
+                raise
+            return {DataReference(ReferenceKind.STORAGE, job_id) for job_id in JOB_ID.findall(url)}
 
     def _refuse(self, action: str, dependents: Sequence[DependentJob]) -> None:
         """Raise Refused if there are dependents. Name only those that the principal may view."""
@@ -143,6 +159,14 @@ def _explain_need(kind: ReferenceKind, visible: Sequence[DependentJob]) -> str:
     if others:
         text += f". Other jobs that need it include {', '.join(others[:NAMED])}"
     return text
+
+
+def _find_checkpoint(kind: ReferenceKind, names: list[str]) -> str:
+    """Return the ``checkpoint`` of a reference to the place that ``names`` lead to from a job's folder."""
+    if kind is ReferenceKind.INPUT and names in ([], [FOLDER]):
+        return ALL_CHECKPOINTS
+    in_checkpoint = len(names) > 1 and names[0] == FOLDER and parse_name(names[1]) is not None
+    return names[1] if in_checkpoint else ""
 
 
 def _split_below(place: str, folder: str) -> list[str] | None:

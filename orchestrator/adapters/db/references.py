@@ -21,7 +21,15 @@ from orchestrator.adapters.db.queries import FINAL_STATES
 from orchestrator.adapters.db.rows import clean, fields
 from orchestrator.adapters.db.statements import insert_new, insert_references
 from orchestrator.adapters.db.tables import CHECKPOINTS, DELETED_UPLOADS, JOBS, MEMBERS, REFERENCES
-from orchestrator.core.references import DataReference, DependentJob, ReferenceKind, explain_missing_pin
+from orchestrator.core.model import Job
+from orchestrator.core.references import (
+    ALL_CHECKPOINTS,
+    DataReference,
+    DependentJob,
+    ReferenceKind,
+    explain_missing_pin,
+    explain_pruned_folder,
+)
 from orchestrator.core.sets.state import SetState
 from orchestrator.core.spec import JOB_ID, JobSpec
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
@@ -130,21 +138,24 @@ def lock_jobs(connection: Connection, job_ids: Collection[str]) -> set[str]:
     return {job.id for job in jobs if deleting.isdisjoint((job.id, job.member_of))}
 
 
-def lock_sources(connection: Connection, references: Collection[DataReference], parent: str | None) -> None:
+def lock_sources(connection: Connection, references: Collection[DataReference], job: Job) -> None:
     """Keep what a new job needs, and the job that it retries, until the transaction ends.
 
     Raises Gone if a job is deleted. Raises InvalidSpec if an upload is deleted, or if a checkpoint may be pruned."""
     sources = sorted({reference.source for reference in references})
     job_ids = {source for source in sources if JOB_ID.fullmatch(source)}
-    if parent is not None:
-        job_ids.add(parent)
+    if job.parent is not None:
+        job_ids.add(job.parent)
     if missing := job_ids - lock_jobs(connection, job_ids):
         raise Gone(f"job {min(missing)} was deleted, with its checkpoints and outputs")
     for source in sources:
         if source.startswith(SCHEME):
             _require_upload(connection, source.removeprefix(SCHEME))
+    awaited = {after.job for after in job.spec.after}
     for reference in references:
         _require_pin(connection, reference)
+        if reference.checkpoint == ALL_CHECKPOINTS and reference.source not in awaited:
+            _require_ended(connection, reference)
 
 
 def _lock_upload(connection: Connection, upload_id: str) -> None:
@@ -157,6 +168,12 @@ def _require_upload(connection: Connection, upload_id: str) -> None:
     _lock_upload(connection, upload_id)
     if connection.scalar(select(DELETED_UPLOADS).filter_by(id=upload_id)):
         raise InvalidSpec(FieldError("inputs", f"upload {upload_id} was deleted; send it again with `keepstep upload`"))
+
+
+def _require_ended(connection: Connection, reference: DataReference) -> None:
+    state = connection.scalar(select(JOBS.c.state).filter_by(id=reference.source))
+    if state not in FINAL_STATES:
+        raise InvalidSpec(FieldError(reference.kind.value, explain_pruned_folder(reference.source, str(state))))
 
 
 def _require_pin(connection: Connection, reference: DataReference) -> None:

@@ -134,7 +134,7 @@ class SqlStore(JobQueries):
         active. ``by_path``: the references of its paths. Raises KeyReused, and like ``lock_sources`` and ``enforce_user_limits``."""
         references = {*list_named_references(job.spec, job.origin), *by_path}
         with writing(self._engine) as connection:
-            lock_sources(connection, references, job.parent)
+            lock_sources(connection, references, job)
             active = _active_retry(connection, job)
             if (existing := self._by_key(connection, active or job, idempotency_key, body_hash) or active) is not None:
                 return existing, False
