@@ -159,7 +159,7 @@ def test_a_job_whose_folder_cannot_be_removed_is_kept(place: Place, tmp_path: Pa
     place.look(40)
     (tmp_path / "jobs" / job.id).mkdir(parents=True)
     with monkeypatch.context() as patched:
-        patched.setattr("shutil.rmtree", lambda *_, **__: None)
+        patched.setattr("os.rmdir", lambda *_, **__: None)
         with pytest.raises(Unavailable, match="cannot be removed"):
             place.service.delete(job.id)
     assert place.service.job(job.id).id == job.id
