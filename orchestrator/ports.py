@@ -86,6 +86,7 @@ class Archive:
 
     size: int
     chunks: Generator[bytes]
+    memory: int = 0  # bytes that its list of files holds until the download ends
 
 
 class Nodes(Protocol):

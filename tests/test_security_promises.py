@@ -132,6 +132,7 @@ PROMISES = {
         "api/server/test_request_memory.py::test_upload_manifests",
         "api/server/test_request_memory.py::test_job_specs",
         "api/server/test_request_memory.py::test_every_route_with_a_body",
+        "api/people/test_user_limits.py::test_the_open_requests_of_a_user_share_a_memory_limit",
     ],
     "The server and its records, from what a job reports": [
         "orchestrator/loop/test_hostile_reports.py::test_a_job_that_lies_pays_and_can_be_cancelled_and_deleted",

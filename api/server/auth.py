@@ -23,7 +23,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from api.server import connections, credentials, errors, permissions, sessions, threads
-from api.server.request_limits import MAX_REFUSALS, ConnectionLimiter, RefusalCounter, too_many_refusals
+from api.server.request_limits import MAX_REFUSALS, RESERVE, ConnectionLimiter, MemoryLimiter, RefusalCounter, too_many_refusals
 from keepstep.client.limits import REASON_HEADER
 from orchestrator.core.access import AuditEntry
 from orchestrator.errors import Forbidden, Unavailable
@@ -60,6 +60,7 @@ class Authentication:
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
         self._connections = ConnectionLimiter()
+        self._memory = MemoryLimiter()
         self._refusals = RefusalCounter()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -76,6 +77,7 @@ class Authentication:
             if isinstance(found, Principal):
                 found = scope[PRINCIPAL] = replace(found, permission=needs.permission, facts={})
                 until_answered.enter_context(self._connections.admit(found, request.app.state.control.user_limits.connections))
+                scope[RESERVE] = until_answered.enter_context(self._memory.admit(found))
                 until_answered.enter_context(threads.working_for(found))
                 refusals = self._refusals.count(found, needs.action)
                 if needs.action and refusals <= MAX_REFUSALS:  # so the last entry says that the limit was reached

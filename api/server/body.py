@@ -20,6 +20,7 @@ from starlette.formparsers import MultiPartException, MultiPartParser
 
 from api.server import threads
 from api.server.errors import ApiProblem, invalid
+from api.server.request_limits import reserve_memory
 from keepstep.client.answers import FieldProblem
 from keepstep.client.duplicate_keys import TWICE, Pairs, doubled
 from keepstep.client.job_file import load_json
@@ -108,6 +109,7 @@ async def bounded(request: Request) -> bytearray:
     """Return the whole body. Raises ApiProblem if it is too large or stalls."""
     body = bytearray()
     async for chunk in chunks_of(request):
+        reserve_memory(request, len(chunk))
         body += chunk
         if len(body) > MAX_JSON:
             raise ApiProblem(413, "body_too_large", f"a body may have {MAX_JSON} bytes; put long text into a file of the bundle")
@@ -152,6 +154,8 @@ async def read_form(request: Request, max_files: int) -> FormData:
 async def _form_chunks(request: Request) -> AsyncGenerator[bytes]:
     size = 0
     async for chunk in chunks_of(request):
+        if size < MAX_PARTS * MAX_JSON:  # the fields cannot have more, and files go to disk
+            reserve_memory(request, len(chunk))
         size += len(chunk)
         if size > MAX_PACKED + MAX_JSON:
             detail = f"the code is larger than {MAX_PACKED // 1024**2} MiB; leave data out and read it from shared storage"

@@ -1,11 +1,13 @@
-"""Limits each user's open connections and refused changes. Admins are exempt. Each server process counts on its own."""
+"""Limits each user's open connections, memory and refused changes. Admins are exempt. Each server process counts on its own."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+
+from fastapi import Request
 
 from api.server import connections
 from api.server.errors import ApiProblem
@@ -15,6 +17,8 @@ from orchestrator.principal import Principal
 USERS_SHARE = 0.75  # of all connections; the rest is for health checks, admins, and requests whose token is not checked yet
 MAX_REFUSALS = 100  # of one user and action in each window
 WINDOW_S = 60.0
+USER_MEMORY = 256 << 20  # bytes; twice the largest body
+RESERVE = "keepstep.reserve"  # key in a request's scope
 
 
 class ConnectionLimiter:
@@ -43,6 +47,38 @@ class ConnectionLimiter:
             yield
         finally:
             self._open[user] -= 1
+
+
+class MemoryLimiter:
+    """Counts the bytes that a user's requests hold while they wait for the client. Thread pools limit the rest."""
+
+    def __init__(self) -> None:
+        self._held: Counter[str] = Counter()
+
+    @contextmanager
+    def admit(self, principal: Principal) -> Iterator[Callable[[int], None]]:
+        """Yield a function that reserves bytes until the block ends."""
+        user = principal.user
+        reserved = 0
+
+        def reserve(size: int) -> None:
+            nonlocal reserved
+            if self._held[user] + size > USER_MEMORY and not principal.is_admin:
+                problem = f"the open uploads and downloads of user {user} may hold {USER_MEMORY >> 20} MiB of its memory"
+                raise Unavailable(f"server: {problem}; run fewer at once")
+            self._held[user] += size
+            reserved += size
+
+        try:
+            yield reserve
+        finally:
+            self._held[user] -= reserved
+
+
+def reserve_memory(request: Request, size: int) -> None:
+    """Count ``size`` bytes for the user until the request is answered. Call it in the event loop. Raises Unavailable."""
+    if RESERVE in request.scope:  # the login has no user
+        request.scope[RESERVE](size)
 
 
 class RefusalCounter:

@@ -31,6 +31,7 @@ COMMITTED = "committed"  # file next to the folders, written once after the firs
 PINNED = "pinned"  # file in a checkpoint's folder that protects it from retention
 LARGEST_MANIFEST = 128 << 20  # bytes; parsing needs 20 times as much memory
 MOST_RANKS = 1 << 16
+CHANGED_MANIFEST = "the manifest does not match its checksum, so its bytes were changed"
 
 _NAME = re.compile(r"step-(\d{12})\.a(\d{1,9})\.g(\d{1,9})")
 _FILE = re.compile(r"((shared|rank)-[0-9]{1,9}|frozen-[0-9a-f]{32})\.safetensors")
@@ -195,14 +196,10 @@ def parse_manifest(data: bytes) -> Manifest:
     try:
         outer = json.loads(data.decode())
         body = outer["manifest"]
-        if body["format"] > FORMAT:
-            raise IncompatibleCheckpoint(
-                f"the manifest has format {body['format']}, but this version reads only up to {FORMAT}. Use a newer KeepStep"
-            )
-        if len(body["files"]) > 2 * MOST_RANKS:  # first, because the other checks are slow
-            raise StateError(f"the manifest names {len(body['files'])} files, but KeepStep never writes more than {2 * MOST_RANKS}")
+        check_format(body["format"])
+        check_file_count(len(body["files"]))  # first, because the other checks are slow
         if xxhash.xxh3_64_hexdigest(_canonical(body)) != outer["xxh3"]:
-            raise StateError("the manifest does not match its checksum, so its bytes were changed")
+            raise StateError(CHANGED_MANIFEST)
         fields = dict(body)
         fields["files"] = [FileEntry(**entry) for entry in body["files"]]
         inline = None
@@ -210,11 +207,25 @@ def parse_manifest(data: bytes) -> Manifest:
             own = {rank: SavedTree(**tree) for rank, tree in fields.pop("own").items()}
             inline = InlineTrees(SavedTree(**fields.pop("shared")), own, fields.pop("where"))
         manifest = Manifest(**fields, inline=inline)
-        if not _is_plausible(manifest):
-            raise StateError("the manifest has file names or numbers that KeepStep never writes, so another program created it")
+        check_plausible(manifest)
         return manifest
     except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         raise StateError(f"cannot read the manifest: {error!a:.200}") from error
+
+
+def check_format(number: int) -> None:
+    if number > FORMAT:
+        raise IncompatibleCheckpoint(f"the manifest has format {number}, but this version reads only up to {FORMAT}. Use a newer KeepStep")
+
+
+def check_file_count(count: int) -> None:
+    if count > 2 * MOST_RANKS:
+        raise StateError(f"the manifest names {count} files, but KeepStep never writes more than {2 * MOST_RANKS}")
+
+
+def check_plausible(manifest: Manifest) -> None:
+    if not _is_plausible(manifest):
+        raise StateError("the manifest has file names or numbers that KeepStep never writes, so another program created it")
 
 
 def _is_plausible(manifest: Manifest) -> bool:
@@ -228,6 +239,7 @@ def _is_plausible(manifest: Manifest) -> bool:
         and max(manifest.attempt, manifest.generation) < 10**9
         and sum(file.bytes for file in manifest.files) < 1 << 62
         and len(names) == len(manifest.files)
+        and all(type(file.xxh3) is type(file.index_xxh3) is str for file in manifest.files)
         and all(_FILE.fullmatch(name) for name in names)
         and (manifest.inline is None or names.issuperset(manifest.inline.where.values()))
         and (manifest.inline is None or all(type(tree.leaves) is list for tree in manifest.inline.own.values()))

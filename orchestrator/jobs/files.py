@@ -21,10 +21,12 @@ from orchestrator.ports import Archive
 from workers.checkpoint.storage import LocalFolder, Untrusted, open_folder
 from workers.files import index, outputs
 from workers.files.tree import is_below, locate, walk
+from workers.system.memory_budget import ListTooLarge, MemoryBudget, estimate_size
 
 CHUNK = 1 << 20
 MAX_LISTED = 200_000
 INDEXES_BYTES = 64 << 20  # enough for MAX_LISTED files
+LIST_BYTES = 80 << 20  # of memory; enough for MAX_LISTED paths of 190 characters
 END_OF_TAR = bytes(2 * tarfile.BLOCKSIZE)
 
 
@@ -50,26 +52,40 @@ class JobFiles:
         if top and not is_plain_path(top):
             return []
         try:
-            found = list(islice((file for file in self._candidates(top) if not top or is_below(file.path, top)), MAX_LISTED + 1))
+            found = list(islice(self._select(top), MAX_LISTED + 1))
+        except ListTooLarge as error:
+            raise Refused("too_many_files", f"{error}, or name a folder with fewer") from error
         except StateError as error:
             raise Refused("files_damaged", f"the files of job {self._job_id} cannot be listed: {error}") from error
         if len(found) > MAX_LISTED:
             raise Refused("too_many_files", f"job {self._job_id} has more than {MAX_LISTED} such files; name a folder with fewer")
         return sorted(found, key=lambda file: file.path)
 
+    def _budget(self) -> MemoryBudget:
+        return MemoryBudget(self._url, LIST_BYTES)
+
+    def _select(self, top: str) -> Iterator[JobFile]:
+        budget = self._budget()
+        for file in self._candidates(top):
+            if not top or is_below(file.path, top):
+                budget.charge(file.path, file.xxh3 or "")
+                yield file
+
     def _candidates(self, top: str) -> Iterator[JobFile]:
         for name in self._names:
             folder = f"{outputs.FOLDER}/{name}"
             if not top or is_below(top, folder) or is_below(folder, top):
-                for file in outputs.read_output(self._url, name):
-                    yield JobFile(f"{folder}/{file.path}", file.bytes, file.xxh3, f"{folder}/{file.path}")
+                for file in outputs.stream_manifest(self._root.child(outputs.FOLDER), name):
+                    path = f"{folder}/{file.path}"
+                    yield JobFile(path, file.bytes, file.xxh3, path)
         tops = [top or one for one in index.TOPS if not top or is_below(top, one)]
         if isinstance(root := self._root, LocalFolder):
-            for path, info in (found for one in tops for found in walk(root, one)):
+            for path, info in (found for one in tops for found in walk(root, one, self._budget())):
                 if stat.S_ISREG(info.st_mode) and is_plain_path(path):
                     yield JobFile(path, info.st_size, None, path)
         elif tops:
-            for path, version in index.newest(index.read_indexes(index.files_folder(self._url), INDEXES_BYTES)).items():
+            indexes = index.scan_indexes(index.files_folder(self._url), top, INDEXES_BYTES, self._budget())
+            for path, version in index.newest(indexes).items():
                 if version.data is not None:
                     yield JobFile(path, version.bytes, version.xxh3, f"{index.FOLDER}/{index.DATA}/{version.data}")
 
@@ -115,7 +131,8 @@ class JobFiles:
             yield END_OF_TAR
 
         size = sum(len(header(file)) + file.bytes + len(padding(file)) for file in files)
-        return Archive(size + len(END_OF_TAR), chunks())
+        memory = sum(estimate_size(file.path, file.xxh3 or "") for file in files)
+        return Archive(size + len(END_OF_TAR), chunks(), memory)
 
     def check(self, file: JobFile) -> None:
         """Raise Refused ``files_damaged`` if a file that KeepStep has stored is missing or has another size, or if we may not read it."""

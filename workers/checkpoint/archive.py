@@ -7,30 +7,42 @@ incomplete.
 from __future__ import annotations
 
 import tarfile
-from collections.abc import Generator
+from collections.abc import Callable, Generator
+
+import xxhash
 
 from keepstep.snapshot.format import MANIFEST, FileEntry
 from workers.checkpoint.catalog import checked_chunks, read_manifest
 from workers.checkpoint.storage import LocalFolder, RemoteFolder, open_folder
+from workers.system.memory_budget import estimate_size
 
 BLOCK, RECORD = tarfile.BLOCKSIZE, tarfile.RECORDSIZE
 CHUNK = 1 << 20  # bytes; the server holds two or three chunks in memory per slow client
 
 
-def archive(url: str) -> tuple[int, Generator[bytes]]:
-    """Return the size in bytes and the archive in chunks. Raises StateError if the manifest is damaged, OSError."""
+def archive(url: str, reserve: Callable[[int], None] = lambda size: None) -> tuple[int, Generator[bytes]]:
+    """Return the size in bytes and the archive in chunks. Raises StateError if the manifest is damaged, OSError.
+
+    ``reserve`` gets the bytes of memory that its list of files holds."""
     folder = open_folder(url)
-    found, manifest = read_manifest(folder)
-    files = found.files
+    manifest, manifest_size = read_manifest(folder, scan=True)
+    files = [_describe_manifest(folder, manifest_size), *manifest.files]
+    reserve(sum(estimate_size(file.name, file.xxh3) for file in files))
     name = url.rstrip("/").rsplit("/", 1)[-1]
-    content = sum(BLOCK + _padded(size) for size in [len(manifest), *(file.bytes for file in files)])
+    content = sum(BLOCK + _padded(file.bytes) for file in files)
     size = -(-(content + 2 * BLOCK) // RECORD) * RECORD
-    return size, _chunks(folder, name, manifest, files, size - content)
+    return size, _chunks(folder, name, files, size - content)
 
 
-def _chunks(folder: LocalFolder | RemoteFolder, name: str, manifest: bytes, files: list[FileEntry], end: int) -> Generator[bytes]:
-    yield _header(f"{name}/{MANIFEST}", len(manifest))
-    yield manifest + _padding(len(manifest))
+def _describe_manifest(folder: LocalFolder | RemoteFolder, size: int) -> FileEntry:
+    digest = xxhash.xxh3_64()
+    with folder.open(MANIFEST) as file:
+        while file.tell() < size and (chunk := file.read(CHUNK)):
+            digest.update(chunk)
+    return FileEntry(MANIFEST, size, digest.hexdigest())
+
+
+def _chunks(folder: LocalFolder | RemoteFolder, name: str, files: list[FileEntry], end: int) -> Generator[bytes]:
     for file in files:
         yield _header(f"{name}/{file.name}", file.bytes)
         yield from checked_chunks(folder, file, CHUNK)

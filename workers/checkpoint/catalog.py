@@ -42,14 +42,16 @@ from keepstep.snapshot.format import (
 from keepstep.snapshot.room import MARGIN, free_bytes
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.frozen_files import FrozenFiles, frozen_url, remove_unneeded
-from workers.checkpoint.imported import CheckpointFolder, is_in_bundle, open_checkpoint
+from workers.checkpoint.imported import CheckpointFolder, open_checkpoint
+from workers.checkpoint.manifest_scan import scan_manifest
 from workers.checkpoint.owner import read_owner
 from workers.checkpoint.staged import share_of, size_of_share, write_staged
 from workers.checkpoint.storage import CHUNK, LocalFolder, open_folder, read_small
 from workers.contract.agent_messages import CheckpointProblem, Unfit
 from workers.contract.messages import CheckpointRecord
+from workers.system.memory_budget import ListTooLarge
 
-LARGEST_BUNDLED_MANIFEST = 768 << 10  # bytes; a zip can shrink one a thousand times, and parsing can need 50 times its size
+MOST_SCANNED = 30_000  # checkpoints of one job
 
 
 class NoRoom(StateError):
@@ -74,18 +76,23 @@ class CheckpointRef:
         return self.record is None or self.record.finite
 
 
-def catalog(storage_url: str) -> list[CheckpointRef]:
-    """List the checkpoints, newest first. Reads only manifests. Raises OSError if storage itself cannot be read."""
+def catalog(storage_url: str, *, scan: bool = False) -> list[CheckpointRef]:
+    """List the checkpoints, newest first. Reads only manifests. Raises OSError if storage itself cannot be read.
+
+    ``scan``: limit the memory, as the server must."""
     root = open_folder(storage_url).child(FOLDER)
+    names = root.folders()
+    if scan and len(names) > MOST_SCANNED:
+        raise ListTooLarge(f"{root.url} has more than {MOST_SCANNED} folders; remove some")
     refs: list[CheckpointRef] = []
     storage_error: OSError | None = None
-    for name in root.folders():
+    for name in names:
         parsed = parse_name(name)
         if parsed is None:
             continue
         folder = root.child(name)
         try:
-            record = _record(folder)
+            record = _record(folder, scan=scan)
             if (record.step, record.attempt, record.generation) != parsed:
                 raise StateError(f"its manifest belongs to step {record.step}, attempt {record.attempt}; the folder was renamed")
             refs.append(CheckpointRef(folder.url, *parsed, None, True, record))
@@ -113,21 +120,11 @@ def imported(url: str, step: int) -> CheckpointRef:
 def inspect(url: str, world_size: int | None) -> int:
     """Return the step of any checkpoint, if its files are complete and ``world_size`` ranks can use it. Raises StateError, OSError."""
     folder = open_checkpoint(url)
-    if is_in_bundle(url):
-        _check_bundled_manifest(folder)
-    manifest = parse_manifest(read_small(folder, MANIFEST, LARGEST_MANIFEST))
+    manifest, _ = scan_manifest(folder)
     for file in manifest.files:
         _open_whole(folder, file).close()
     check_ranks(manifest, world_size or manifest.world_size)
     return manifest.step
-
-
-def _check_bundled_manifest(folder: CheckpointFolder) -> None:
-    with folder.open(MANIFEST) as file:
-        size = file.seek(0, os.SEEK_END)
-    if size > LARGEST_BUNDLED_MANIFEST:
-        limit = f"inside working_dir, it may have {LARGEST_BUNDLED_MANIFEST}"
-        raise StateError(f"its manifest has {size} bytes, and {limit}. Put the checkpoint on shared storage, and name that path")
 
 
 def ever_committed(storage_url: str) -> bool:
@@ -157,13 +154,13 @@ def problem_of(error: Exception) -> CheckpointProblem:
 _NOT_DAMAGED: dict[type[StateError], Unfit] = {IncompatibleCheckpoint: Unfit.UNSUITED, NoRoom: Unfit.NO_ROOM}
 
 
-def verify(url: str, files: Sequence[FileEntry] | None = None) -> CheckpointProblem | None:
+def verify(url: str, files: Sequence[FileEntry] | None = None, *, scan: bool = False) -> CheckpointProblem | None:
     """Read and check every byte of a checkpoint. Returns None if all are correct.
 
-    ``files``: read back only this share, and of a frozen file that is known already, only the next slice."""
+    ``files``: read back only this share, and of a frozen file that is known already, only the next slice. ``scan``: see ``catalog``."""
     try:
         folder = open_checkpoint(url)
-        for file in read_manifest(folder)[0].files if files is None else files:
+        for file in read_manifest(folder, scan=scan)[0].files if files is None else files:
             if files is not None and is_frozen(file.name):
                 FrozenFiles(url).check(file)
             else:
@@ -309,13 +306,15 @@ def generation_in_storage(storage_url: str, attempt: int) -> int:
     return max(found, default=-1)
 
 
-def read_manifest(folder: CheckpointFolder) -> tuple[Manifest, bytes]:
-    """Return the manifest of a checkpoint, parsed and as bytes. Raises StateError, OSError."""
+def read_manifest(folder: CheckpointFolder, *, scan: bool = False) -> tuple[Manifest, int]:
+    """Return the manifest of a checkpoint and its size in bytes. ``scan``: see ``scan_manifest``. Raises StateError, OSError."""
     try:
+        if scan:
+            return scan_manifest(folder)
         data = read_small(folder, MANIFEST, LARGEST_MANIFEST)
     except FileNotFoundError:
         raise StateError("it has no manifest, so it was never committed") from None
-    return parse_manifest(data), data
+    return parse_manifest(data), len(data)
 
 
 def contents_of(folder: CheckpointFolder, manifest: Manifest) -> Contents:
@@ -329,9 +328,9 @@ def contents_of(folder: CheckpointFolder, manifest: Manifest) -> Contents:
     return Contents(manifest, open_at)
 
 
-def _record(folder: CheckpointFolder) -> CheckpointRecord:
-    manifest, data = read_manifest(folder)
-    return record_of(manifest, folder.url, len(data))
+def _record(folder: CheckpointFolder, *, scan: bool = False) -> CheckpointRecord:
+    manifest, size = read_manifest(folder, scan=scan)
+    return record_of(manifest, folder.url, size)
 
 
 def checked_chunks(folder: CheckpointFolder, file: FileEntry, chunk_size: int = CHUNK) -> Iterator[bytes]:

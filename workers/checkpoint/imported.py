@@ -12,7 +12,6 @@ from contextlib import ExitStack
 from functools import partial
 from typing import IO, Any
 
-from keepstep.snapshot.format import MANIFEST
 from keepstep.snapshot.tar import tar_members
 from workers.checkpoint.storage import CHUNK, LocalFolder, RemoteFolder, open_folder
 from workers.preparation.bundle import open_bundle
@@ -37,10 +36,6 @@ class PackedFolder:
 
 
 CheckpointFolder = LocalFolder | RemoteFolder | PackedFolder
-
-
-def is_in_bundle(url: str) -> bool:
-    return _IN_BUNDLE.fullmatch(f"{url}/{MANIFEST}") is not None
 
 
 def open_checkpoint(url: str) -> CheckpointFolder:

@@ -28,9 +28,12 @@ from workers.checkpoint.confinement import Untrusted as Untrusted
 from workers.checkpoint.confinement import enter_folder, find_root, open_plain_file
 from workers.system.descriptors import path_of, remove_contents, remove_entry
 from workers.system.disks import describe_full_disks
+from workers.system.memory_budget import MemoryBudget
 from workers.system.private_files import make_storage_folder
 
 CHUNK = 8 << 20  # bytes per read
+LISTING_BYTES = 40 << 20  # of memory for one of our folders inside a job's; enough for 200,000 entries
+_STAT_BATCH = 200  # a result takes ten times the memory of its name
 _REMEDIES = {
     errno.ENOSPC: "free some space or lower keep_last",
     errno.EDQUOT: "this user's disk quota is used up; raise it or lower keep_last",
@@ -132,21 +135,36 @@ class LocalFolder:
 
     def folders(self) -> list[str]:
         """Return the names of its subfolders; empty if it does not exist."""
-        with contextlib.suppress(FileNotFoundError), self.entered() as folder, os.scandir(path_of(folder)) as entries:
-            return sorted(entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
-        return []
+        return sorted(self._list_names(self._budget(), only_folders=True))
 
     def files(self) -> list[File]:
         """Return its plain files; empty if it does not exist."""
-        return [File(name, info.st_size, info.st_ino) for name, info in self.entries().items() if stat.S_ISREG(info.st_mode)]
+        return [File(name, info.st_size, info.st_ino) for name, info in self.entries(self._budget()) if stat.S_ISREG(info.st_mode)]
 
-    def entries(self) -> dict[str, os.stat_result]:
-        """Return all that it contains, without following links; empty if it does not exist."""
-        found = {}
+    def _budget(self) -> MemoryBudget:
+        return MemoryBudget(self.url, LISTING_BYTES) if find_root(self._path) else MemoryBudget(self.url)
+
+    def entries(self, budget: MemoryBudget) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield all that it contains, without following links; nothing if it does not exist."""
+        names = self._list_names(budget)
+        for start in range(0, len(names), _STAT_BATCH):
+            yield from self._stat_all(names[start : start + _STAT_BATCH]).items()
+
+    def _list_names(self, budget: MemoryBudget, *, only_folders: bool = False) -> list[str]:
+        names = []
         with contextlib.suppress(FileNotFoundError), self.entered() as folder, os.scandir(path_of(folder)) as entries:
             for entry in entries:
+                if not only_folders or entry.is_dir(follow_symlinks=False):
+                    budget.charge(entry.name)
+                    names.append(entry.name)
+        return names
+
+    def _stat_all(self, names: list[str]) -> dict[str, os.stat_result]:
+        found = {}
+        with contextlib.suppress(FileNotFoundError), self.entered() as folder:
+            for name in names:
                 with contextlib.suppress(FileNotFoundError):  # renamed since it was listed
-                    found[entry.name] = entry.stat(follow_symlinks=False)
+                    found[name] = os.stat(name, dir_fd=folder, follow_symlinks=False)
         return found
 
     def size(self, name: str) -> int | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, field
 from typing import Annotated
 
@@ -17,6 +17,8 @@ from pydantic import Field, TypeAdapter
 from keepstep.client.file_paths import is_plain_path
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.storage import RemoteFolder, open_folder
+from workers.files.json_entries import FLAT_OBJECT, STRING, split_entries
+from workers.system.memory_budget import MemoryBudget
 
 FOLDER, DATA = "files", "data"
 TOPS = ("work", "saved")
@@ -56,6 +58,9 @@ class Index:
 
 
 _INDEX = TypeAdapter(Index)
+_VERSIONS = TypeAdapter(dict[str, Version])
+_OPENING = rb'\{(?:"generation":[^"]*+)?"versions":\s*\{'
+_ENTRY = rb"%b:\s*%b" % (STRING, FLAT_OBJECT)
 
 
 def files_folder(storage_url: str) -> RemoteFolder:
@@ -64,19 +69,40 @@ def files_folder(storage_url: str) -> RemoteFolder:
     return folder
 
 
-def read_indexes(files: RemoteFolder, limit: int = sys.maxsize) -> list[Index]:
-    """``limit``: bytes of all indexes together. Raises StateError beyond it or if one is damaged, and the errors of storage."""
-    indexes, left = [], limit
+def read_indexes(files: RemoteFolder) -> list[Index]:
+    """Raises StateError if one is damaged, and the errors of storage."""
+    indexes = []
+    for url, data in _read_texts(files, sys.maxsize):
+        try:
+            indexes.append(_INDEX.validate_json(data))
+        except ValueError:
+            raise StateError(f"{url} is damaged") from None
+    return indexes
+
+
+def scan_indexes(files: RemoteFolder, top: str, limit: int, budget: MemoryBudget) -> Iterator[Index]:
+    """Yield only the versions whose paths begin with ``top``. ``limit``: bytes of all indexes together. Raises like ``read_indexes``."""
+    for url, data in _read_texts(files, limit):
+        index = Index()
+        try:
+            for text in split_entries([data], _OPENING, _ENTRY, rb"\}"):
+                ((path, version),) = _VERSIONS.validate_json(b"{%b}" % text).items()
+                if path.startswith(top):
+                    budget.charge(path, version.xxh3, version.link or "")
+                    index.versions[path] = version
+        except ValueError:
+            raise StateError(f"{url} is damaged") from None
+        yield index
+
+
+def _read_texts(files: RemoteFolder, limit: int) -> Iterator[tuple[str, bytes]]:
+    left = limit
     for file in (file for file in files.files() if file.name.endswith(".json")):
         if file.size > left:
             raise StateError(f"the lists in {files.url} exceed {limit >> 20} MiB; let the job write fewer files, or use `outputs`")
         data = files.read_at_once(file, min(left, INDEX_BYTES))
         left -= len(data)
-        try:
-            indexes.append(_INDEX.validate_json(data))
-        except ValueError:
-            raise StateError(f"{files.url}/{file.name} is damaged") from None
-    return indexes
+        yield f"{files.url}/{file.name}", data
 
 
 def newest(indexes: Iterable[Index]) -> dict[str, Version]:

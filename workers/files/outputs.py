@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import stat
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -15,8 +16,9 @@ from pydantic import Field, TypeAdapter
 from keepstep.client.file_paths import is_plain_path
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.owner import FolderOwner, check
-from workers.checkpoint.storage import LocalFolder, Readable, open_folder, read_small
+from workers.checkpoint.storage import LocalFolder, Readable, open_folder
 from workers.contract.group_spec import GroupSpec
+from workers.files.json_entries import FLAT_OBJECT, split_entries
 from workers.files.tree import MAX_DEPTH, Tick, locate, read_unchanged, walk
 
 FOLDER = "outputs"
@@ -32,6 +34,9 @@ class OutputFile:
 
 
 _MANIFEST = TypeAdapter(dict[str, list[OutputFile]])
+_FILE = TypeAdapter(OutputFile)
+_OPENING = rb'\s*\{\s*"files"\s*:\s*\['
+_CLOSING = rb"\s*\]\s*\}\s*+\Z"
 
 
 class BadOutput(Exception):
@@ -79,19 +84,23 @@ def _files_of(work: LocalFolder, name: str, top: str) -> dict[str, os.stat_resul
     return files
 
 
-def read_output(storage_url: str, name: str) -> list[OutputFile]:
-    """Return the files of an output; empty if it is not stored. Raises StateError if its manifest is damaged, OSError."""
-    return read_manifest(open_folder(storage_url).child(FOLDER), name)
-
-
 def read_manifest(outputs: Readable, name: str) -> list[OutputFile]:
-    """Do the same as ``read_output``, given the folder that holds the job's outputs."""
+    """Return the files of an output; empty if it is not stored. Raises StateError if its manifest is damaged, OSError."""
+    return list(stream_manifest(outputs, name))
+
+
+def stream_manifest(outputs: Readable, name: str) -> Iterator[OutputFile]:
+    """Do the same as ``read_manifest``, with one file in memory at a time."""
+    size = 0
     try:
-        files = _MANIFEST.validate_json(read_small(outputs, f"{name}.json", MANIFEST_BYTES))["files"]
-        if all(is_plain_path(file.path) for file in files):
-            return files
+        for text in split_entries(outputs.read(f"{name}.json"), _OPENING, FLAT_OBJECT, _CLOSING):
+            file = _FILE.validate_json(text)
+            size += len(text)
+            if size > MANIFEST_BYTES or not is_plain_path(file.path):
+                raise ValueError("KeepStep did not write it")
+            yield file
     except FileNotFoundError:
-        return []
-    except (ValueError, KeyError):
-        pass
-    raise StateError(f"{FOLDER}/{name}.json is damaged")
+        if size:  # removed meanwhile, so the list is incomplete
+            raise
+    except ValueError:
+        raise StateError(f"{FOLDER}/{name}.json is damaged") from None

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from workers.checkpoint.storage import LocalFolder, RemoteFolder, Untrusted
+from workers.system.memory_budget import MemoryBudget
 
 MAX_DEPTH = 100  # each folder is opened from the top, so the cost grows with the square of the depth
 Folder = TypeVar("Folder", bound=LocalFolder | RemoteFolder)
@@ -25,34 +26,30 @@ def locate(root: Folder, path: str) -> tuple[Folder, str]:
     return root.child(above) if above else root, name  # type: ignore[return-value]
 
 
-def walk(root: LocalFolder, top: str) -> Iterator[tuple[str, os.stat_result]]:
+def walk(root: LocalFolder, top: str, budget: MemoryBudget | None = None) -> Iterator[tuple[str, os.stat_result]]:
     """Yield everything at or below ``top`` except folders. Yields nothing if a link or a file is on the way to it. Raises OSError.
 
     A folder is yielded in place of its contents if it is a mount point, unreadable, or deeper than ``MAX_DEPTH``."""
     folder, name = locate(root, top)
     try:
-        waiting = [(top, found)] if (found := folder.stat(name)) else []
+        info = folder.stat(name)
     except OSError as error:
         if isinstance(error, Untrusted) or error.errno == errno.ENAMETOOLONG:
             return
         raise
-    while waiting:
-        path, info = waiting.pop()
-        entries = _entries(root, path) if stat.S_ISDIR(info.st_mode) else None
-        if entries is None:
-            yield path, info
-        else:
-            waiting += [(f"{path}/{name}", below) for name, below in entries.items()]
+    if info is not None:
+        yield from _walk_entry(root, top, info, budget or MemoryBudget(root.url))
 
 
-def _entries(root: LocalFolder, path: str) -> dict[str, os.stat_result] | None:
-    """Return None for a folder that we do not enter."""
-    if path.count("/") >= MAX_DEPTH:
-        return None
+def _walk_entry(root: LocalFolder, path: str, info: os.stat_result, budget: MemoryBudget) -> Iterator[tuple[str, os.stat_result]]:
+    if not stat.S_ISDIR(info.st_mode) or path.count("/") >= MAX_DEPTH:
+        yield path, info
+        return
     try:
-        return root.child(path).entries()
+        for name, below in root.child(path).entries(budget):
+            yield from _walk_entry(root, f"{path}/{name}", below, budget)
     except (Untrusted, NotADirectoryError, PermissionError):
-        return None
+        yield path, info
 
 
 def stamp(info: os.stat_result) -> tuple[int, int, int]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from fastapi import APIRouter, Path
+from fastapi import APIRouter, Path, Request
 from pydantic import Field
 
 from api.server import threads
@@ -13,6 +13,7 @@ from api.server.body import no_fields
 from api.server.context import Cursor, Limit, Ref, ServerContext
 from api.server.errors import documented
 from api.server.pagination import Page
+from api.server.request_limits import reserve_memory
 from api.server.streaming import Stream
 from keepstep.client import answers
 from orchestrator.use_cases import UseCases
@@ -67,9 +68,10 @@ def unpin(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
     responses={200: {"description": "A tar file with the manifest and the safetensors files", "content": {"application/x-tar": {}}},
                **documented(409)},
 )  # fmt: skip
-async def download(here: ServerContext, ref: Ref, step: Step) -> Stream:
+async def download(here: ServerContext, request: Request, ref: Ref, step: Step) -> Stream:
     """Verifies the data while sending it. If the checkpoint is damaged, the download ends early, before `Content-Length` bytes."""
     record, archive = await threads.DOWNLOADS.ask(lambda: here.service.checkpoint_archive(*_resolve(here, ref, step)))
+    reserve_memory(request, archive.memory)
     name = f"{record.job_id}-step-{record.step}.tar"
     headers = {"Content-Length": str(archive.size), "Content-Disposition": f'attachment; filename="{name}"'}
     return Stream(threads.DOWNLOADS.each(archive.chunks), media_type="application/x-tar", headers=headers)

@@ -7,12 +7,13 @@ from typing import Annotated
 from urllib.parse import quote
 
 import xxhash
-from fastapi import APIRouter, Header, Query, Response
+from fastapi import APIRouter, Header, Query, Request, Response
 
 from api.server import threads
 from api.server.context import Ref, ServerContext
 from api.server.errors import answer, documented, invalid
 from api.server.pagination import Page
+from api.server.request_limits import reserve_memory
 from api.server.streaming import Stream
 from keepstep.client import answers
 from orchestrator.jobs.files import JobFile, JobFiles
@@ -69,6 +70,7 @@ async def checksum(here: ServerContext, ref: Ref, path: FilePath) -> answers.Fil
 )  # fmt: skip
 async def download_file(
     here: ServerContext,
+    request: Request,
     ref: Ref,
     path: DownloadPath,
     wanted: Annotated[str, Header(alias="Range", description="One range, such as `bytes=1000-`, to continue a download.")] = "",
@@ -83,6 +85,7 @@ async def download_file(
     file = found[0]
     if file.path != path:
         archive = await STORAGE.ask(source.pack_folder, path, found, here.clock.now())
+        reserve_memory(request, archive.memory)
         headers = {"Content-Length": str(archive.size), "Content-Disposition": _attachment(f"{name}.tar")}
         return Stream(threads.DOWNLOADS.each(archive.chunks), 200, headers, TAR)
     await STORAGE.ask(source.check, file)

@@ -14,6 +14,7 @@ from api.server.body import chunks_of
 from api.server.context import Cursor, Limit, ServerContext
 from api.server.errors import ApiProblem, documented
 from api.server.pagination import Page, page_of
+from api.server.request_limits import reserve_memory
 from keepstep.client import answers
 from keepstep.client.upload_manifest import CHECKSUM, MAX_MANIFEST, PART_BYTES, SCHEME, UPLOAD_ID
 from orchestrator.adapters.storage.uploads import Upload
@@ -106,6 +107,7 @@ def _require_own(here: UseCases, upload_id: str) -> None:
 async def _body(request: Request, limit: int) -> bytes:
     body = bytearray()
     async for chunk in chunks_of(request):
+        reserve_memory(request, len(chunk))
         body += chunk
         if len(body) > limit:
             raise ApiProblem(413, "body_too_large", f"this body may have {limit} bytes")

@@ -57,7 +57,7 @@ class StoredCheckpoints:
 
     def verify(self, url: str) -> str | None:
         """Read every byte of a checkpoint. Return the problem as a sentence; None: the checkpoint is intact."""
-        problem = self._answer(lambda: catalog.verify(url), self._verifications)
+        problem = self._answer(lambda: catalog.verify(url, scan=True), self._verifications)
         if problem is not None and problem.why is not Unfit.DAMAGED:  # its bytes could not be read, so they may be sound
             raise Unavailable(f"{url}: {problem}")
         return problem.text if problem is not None else None
@@ -69,7 +69,7 @@ class StoredCheckpoints:
         def look() -> dict[str, CheckpointRecord | None]:
             if expected and not open_folder(url).exists():
                 raise FileNotFoundError(f"{url} is missing, although the job has checkpoints there")
-            return {found.url: found.record for found in catalog.catalog(url) if found.manifest}
+            return {found.url: found.record for found in catalog.catalog(url, scan=True) if found.manifest}
 
         return self._answer(look, self._listings, limit_s=LISTING_S)
 
@@ -83,8 +83,9 @@ class StoredCheckpoints:
 
     def archive(self, url: str) -> Archive:
         """Return a checkpoint as a tar. Raises ValueError if its manifest is unreadable."""
-        size, chunks = self._answer(lambda: archives.archive(url), damage=ValueError)
-        return Archive(size, _checked(chunks))
+        held: list[int] = []
+        size, chunks = self._answer(lambda: archives.archive(url, held.append), damage=ValueError)
+        return Archive(size, _checked(chunks), sum(held))
 
     def remove_folder(self, url: str) -> None:
         """Remove a job's folder with its checkpoints, logs and working directory, if it exists."""

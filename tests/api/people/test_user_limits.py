@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import select
 import socket
 import threading
 import time
@@ -113,6 +114,24 @@ def test_connections_count_across_tokens_until_they_close(server: Running, team:
     assert "user_connections" in refusal["detail"]
     held.sockets[0].close()
     while ann.get("/jobs").status_code != 200:
+        time.sleep(0.01)
+
+
+def test_the_open_requests_of_a_user_share_a_memory_limit(team: Team, held: HeldConnections, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("api.server.request_limits.USER_MEMORY", 1000)
+    ann = team.add("ann", "submitter", "default")
+    bob = team.add("bob", "submitter", "default")
+    path = f"/uploads/a-{'0' * 16}"
+    head = f"PUT /api/v1{path} HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Bearer {team.tokens['ann']}\r\nContent-Length: 900\r\n\r\n"
+    for _ in range(2):
+        held.send(head + "x" * 600)
+    (refused,), _, _ = select.select(held.sockets, [], [], 25)
+    assert refused.recv(12) == b"HTTP/1.1 503"
+    assert "run fewer at once" in ann.post("/jobs/plan", content=bytes(600)).json()["detail"]
+    assert bob.put(path, content=bytes(600)).status_code == 422
+    for client in held.sockets:
+        client.close()
+    while ann.put(path, content=bytes(1000)).status_code != 422:
         time.sleep(0.01)
 
 

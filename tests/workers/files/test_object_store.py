@@ -233,7 +233,7 @@ def test_the_server_reads_a_limited_amount_of_indexes(s3_url: str, monkeypatch: 
     monkeypatch.setattr("orchestrator.jobs.files.INDEXES_BYTES", 1 << 20, raising=False)
     for name in ("a.json", "b.json"):
         assert JobFiles("job-x", s3_url, ()).below() == []
-        files_folder(s3_url).write(name, [b"{}".ljust(600_000)])
+        files_folder(s3_url).write(name, [b'{"versions": {}}'.ljust(600_000)])
     with pytest.raises(Refused, match="exceed 1 MiB"):
         JobFiles("job-x", s3_url, ()).below()
 

@@ -21,7 +21,7 @@ from workers.checkpoint.owner import Fenced, FolderOwner, claim
 from workers.checkpoint.storage import LocalFolder
 from workers.contract.agent_messages import OutputsResult
 from workers.contract.messages import FailureClass, Outcome
-from workers.files.outputs import BadOutput, read_output, store_outputs
+from workers.files.outputs import BadOutput, read_manifest, store_outputs
 from workers.files.tree import Changed
 from workers.policy.group import Stage
 from workers.policy.restart import decide_group
@@ -97,7 +97,7 @@ def test_a_file_that_changes_or_an_old_attempt_leaves_no_manifest(tmp_path: Path
         store(tmp_path, lambda: (model / "w").write_text("longer"))
     with pytest.raises(Fenced):
         store(tmp_path, lambda: claim(str(tmp_path), FolderOwner("job-x", 2, 5)))
-    assert read_output(str(tmp_path), "model") == []
+    assert read_manifest(LocalFolder(tmp_path / "outputs"), "model") == []
 
 
 @pytest.mark.slow
@@ -121,7 +121,7 @@ def test_a_kill_while_outputs_are_stored_only_delays_success(
                 running.lead()
             (tmp_path / "outputs").unlink()
             assert await running.until(lambda: running.coordinator.group.outcome) is Outcome.SUCCEEDED
-            assert [file.path for file in read_output(str(tmp_path), "model")] == ["w"]
+            assert [file.path for file in read_manifest(LocalFolder(tmp_path / "outputs"), "model")] == ["w"]
 
     asyncio.run(run())
     assert (tmp_path / "outputs/model/w").read_text() == generation

@@ -1,0 +1,108 @@
+"""The files that a job writes cannot make the server use much memory, and large honest ones still open."""
+
+import json
+import shutil
+import tracemalloc
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import xxhash
+
+from keepstep.snapshot.format import MANIFEST, FileEntry, Manifest, frozen_file, manifest_bytes, rank_file
+from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
+from orchestrator.errors import Refused, Unavailable
+from orchestrator.jobs.files import JobFiles
+from workers.checkpoint import catalog
+from workers.checkpoint.storage import open_folder
+
+JOB = "job-sabxcbtsk2jm"
+CHECKPOINT = f"{JOB}/checkpoints/step-000000000020.a1.g0"
+DENSE = b"[[[[[[[[]]]]]]]]," * 100_000
+
+
+@contextmanager
+def little_memory() -> Iterator[None]:
+    tracemalloc.start()
+    try:
+        yield
+        assert tracemalloc.get_traced_memory()[1] < 20e6
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.fixture
+def large(tmp_path: Path) -> Path:
+    """A checkpoint of release 0.1 with large trees."""
+    folder = tmp_path / CHECKPOINT
+    shutil.copytree(Path(__file__).parents[2] / "releases/0.1/storage/jobs" / CHECKPOINT, folder)
+    parts = b'["step",%b],["lists",[%b0]],' % (json.dumps('{"step":7,"format":9}').encode(), DENSE)
+    body = (folder / MANIFEST).read_bytes()[38:-2].replace(b'["schedule",', parts + b'["schedule",', 1)
+    (folder / MANIFEST).write_bytes(b'{"xxh3":"%b","manifest":%b}\n' % (xxhash.xxh3_64_hexdigest(body).encode(), body))
+    return folder
+
+
+@pytest.mark.slow
+def test_a_large_manifest_of_format_1_opens_with_little_memory(large: Path, tmp_path: Path) -> None:
+    stored = StoredCheckpoints()
+    (parsed,) = catalog.catalog(str(tmp_path / JOB))
+    with little_memory():
+        assert stored.listed(str(tmp_path / JOB), expected=True) == {str(large): parsed.record}
+        assert stored.verify(str(large)) is None
+        (tmp_path / "a.tar").write_bytes(b"".join(stored.archive(str(large)).chunks))
+        assert stored.inspect(str(tmp_path / "a.tar"), 2, None) == 20
+
+
+def test_a_large_manifest_is_damaged_if_changed_but_not_if_reformatted(large: Path) -> None:
+    text = (large / MANIFEST).read_bytes()
+    (large / MANIFEST).write_bytes(text.replace(b"lists", b"lusts"))
+    assert "checksum" in str(StoredCheckpoints().verify(str(large)))
+    (large / MANIFEST).write_bytes(text.replace(b":", b": ", 1))
+    with pytest.raises(Unavailable, match="original file"):
+        StoredCheckpoints().verify(str(large))
+
+
+def test_the_scan_finds_all_files_of_thousands_of_ranks(tmp_path: Path) -> None:
+    names = [*map(rank_file, range(8192)), frozen_file("a" * 16, "b" * 16)]
+    files = [FileEntry(name, 10 + number, f"{number:016x}", number, 5, "c" * 16) for number, name in enumerate(names)]
+    manifest = Manifest(JOB, 1, 2, 3, 8192, [[*range(8192)]], 4.5, 6.5, files, finite=False, ruined=True)
+    (tmp_path / MANIFEST).write_bytes(manifest_bytes(manifest))
+    scanned, _ = catalog.read_manifest(open_folder(str(tmp_path)), scan=True)
+    assert scanned == replace(manifest, nodes=[], files=[FileEntry(file.name, file.bytes, file.xxh3) for file in files])
+
+
+def test_a_forged_list_of_outputs(tmp_path: Path) -> None:
+    text = json.dumps({"files": [{"path": "ab/" * 10**6, "bytes": 0, "xxh3": "0" * 16}]})
+    open_folder(str(tmp_path / "outputs")).write("model.json", [text.encode()])
+    with little_memory(), pytest.raises(Refused, match="damaged"):
+        JobFiles(JOB, str(tmp_path), ["model"]).below()
+
+
+def test_a_forged_index(tmp_path: Path) -> None:
+    folder = open_folder(f"memory:/{tmp_path}")
+    text = json.dumps({"versions": {"work/" + "ab/" * 10**6: {"generation": [1, 0], "written_ns": 0}}})
+    folder.child("files").write("a.json", [text.encode()])
+    with little_memory(), pytest.raises(Refused, match="damaged"):
+        JobFiles(JOB, folder.url, ()).below()
+    folder.remove_all()
+
+
+def test_long_paths_count_by_their_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("orchestrator.jobs.files.LIST_BYTES", 200_000)
+    for name in ("short", "\U0001f600" + "x" * 250):
+        (tmp_path / "work" / name).mkdir(parents=True)
+        for number in range(250):
+            (tmp_path / "work" / name / str(number)).touch()
+    files = JobFiles(JOB, str(tmp_path), ())
+    assert len(files.below("work/short")) == 250
+    with pytest.raises(Refused, match="name a folder with fewer"):
+        files.below()
+
+
+@pytest.mark.parametrize("limit", ["catalog.MOST_SCANNED", "storage.LISTING_BYTES"])
+def test_too_many_folders_are_neither_damage_nor_an_empty_list(large: Path, limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"workers.checkpoint.{limit}", 0)
+    with pytest.raises(Unavailable, match="remove"):
+        StoredCheckpoints().listed(str(large.parents[1]), expected=True)

@@ -1,0 +1,112 @@
+"""How the server reads a manifest. Parsing can take 50 times its size, so a large one is only scanned for what the server needs.
+
+The scan relies on the form that every release has written: sorted keys, no spaces, and no user's name as a key.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Iterable, Iterator
+from io import RawIOBase
+from typing import Any, BinaryIO
+
+import xxhash
+
+from keepstep.snapshot.format import (
+    CHANGED_MANIFEST,
+    LARGEST_MANIFEST,
+    MANIFEST,
+    FileEntry,
+    IncompatibleCheckpoint,
+    Manifest,
+    check_file_count,
+    check_format,
+    check_plausible,
+    parse_manifest,
+)
+from keepstep.snapshot.tree import StateError
+from workers.checkpoint.imported import CheckpointFolder
+
+LARGEST_PARSED = 512 << 10  # bytes
+_CHUNK = 256 << 10
+_LONGEST_MATCH = 512
+_OPENING = re.compile(rb'\{"xxh3":"([0-9a-f]{16})","manifest":')
+_OPENING_BYTES = 38
+_CLOSING = b"}\n"
+_FIELD_OR_FILE = re.compile(
+    rb'"(?<=[{,]")(?:'
+    rb'(?P<field>attempt|committed_at|elastic|finite|format|generation|job_id|ruined|started_at|step|world_size)":'
+    rb'(?P<value>[\w".+-]{1,66})(?=[,}])'
+    rb'|bytes":(?P<bytes>\d{1,19}),(?:"index_bytes":\d{1,19},"index_xxh3":"\w{0,16}",)?'
+    rb'"name":"(?P<name>[\w.-]{1,51})",(?:"node":\d{1,19},)?"xxh3":"(?P<xxh3>\w{16})"\})'
+)
+
+
+def scan_manifest(folder: CheckpointFolder) -> tuple[Manifest, int]:
+    """Return a manifest and its size in bytes. A large one lacks nodes, trees and the places of indexes. Raises StateError, OSError."""
+    with folder.open(MANIFEST) as file:
+        size = file.seek(0, os.SEEK_END)
+        if size > LARGEST_MANIFEST:
+            raise StateError(f"{MANIFEST} has more than {LARGEST_MANIFEST} bytes, so KeepStep did not write it")
+        file.seek(0)
+        if size <= LARGEST_PARSED:
+            return parse_manifest(b"".join(_read_chunks(file, size))), size
+        try:
+            return _build_manifest(_find_matches(_read_body(file, size))), size
+        except (ValueError, KeyError, TypeError) as error:
+            raise StateError(f"cannot read the manifest: {error!a:.200}") from error
+
+
+def _read_chunks(file: RawIOBase | BinaryIO, size: int) -> Iterator[bytes]:
+    while size and (chunk := file.read(min(size, _CHUNK))):
+        size -= len(chunk)
+        yield chunk
+
+
+def _read_body(file: RawIOBase | BinaryIO, size: int) -> Iterator[bytes]:
+    """Yield the text that the checksum covers. Raises StateError at the end if that is wrong."""
+    start = b"".join(_read_chunks(file, _OPENING_BYTES))
+    if not start.lstrip().startswith(b"{"):
+        raise ValueError("it is not a JSON object")
+    opening = _OPENING.fullmatch(start)
+    if opening is None:  # if it was only reformatted, nodes can still restore it
+        raise IncompatibleCheckpoint(
+            f"the server reads a manifest of over {LARGEST_PARSED} bytes only in the form that KeepStep wrote. Put the original file back"
+        )
+    digest = xxhash.xxh3_64()
+    for chunk in _read_chunks(file, size - _OPENING_BYTES - len(_CLOSING)):
+        digest.update(chunk)
+        yield chunk
+    if digest.hexdigest() != opening[1].decode() or file.read(len(_CLOSING)) != _CLOSING:
+        raise StateError(CHANGED_MANIFEST)
+
+
+def _find_matches(chunks: Iterable[bytes]) -> Iterator[re.Match[bytes]]:
+    text = b""
+    for chunk in chunks:
+        text += chunk
+        end = 0
+        for found in _FIELD_OR_FILE.finditer(text):
+            end = found.end()
+            yield found
+        text = text[max(end, len(text) - _LONGEST_MATCH) :]
+
+
+def _build_manifest(matches: Iterable[re.Match[bytes]]) -> Manifest:
+    fields: dict[str, Any] = {}
+    files = []
+    for found in matches:
+        if found["field"] is None:
+            files.append(FileEntry(found["name"].decode(), int(found["bytes"]), found["xxh3"].decode()))
+            check_file_count(len(files))
+        elif (name := found["field"].decode()) in fields:
+            raise ValueError(f"it has {name} twice")
+        else:
+            fields[name] = json.loads(found["value"])
+    check_format(fields["format"])
+    fields.setdefault("elastic", True)  # format 1 has this in its trees, so we leave the check to the nodes
+    manifest = Manifest(**fields, nodes=[], files=files)
+    check_plausible(manifest)
+    return manifest
