@@ -148,15 +148,18 @@ def test_a_new_server_reads_the_reports_of_the_last_release(tmp_path: Path, tmp_
         port = free.getsockname()[1]
     with head(last, port), server_in(tmp_path / "state", KEEPSTEP_RAY_ADDRESS=f"127.0.0.1:{port}", **RAY) as server:
         server.up((last,), with_size=False)
+        twin = train(server, "twin")
+        (twin.home / "work" / "hurry").touch()
+        twin.wait(180)
         job = train(server, "old", SLOW)
         stop(server)
         server.up(with_size=False)
         server.start_monitor(server.get("/nodes")["items"][0]["name"])
         server.post(f"/jobs/{job.id}/drills", {"fault": "kill", "rank": 1}).raise_for_status()
         job.recovered(1)
-        twin = train(server, "twin")
-        for one in (job, twin):
-            (one.home / "work" / "hurry").touch()
+        waiting = server.counting(resources={"processes_per_node": 1})
+        wait_for("the reason", lambda: "older KeepStep" in waiting.get()["message"])
+        (job.home / "work" / "hurry").touch()
         assert [(one.wait(180)["state"], one.get()["attempt"]) for one in (job, twin)] == [("SUCCEEDED", 1)] * 2
         assert job.log(0).splitlines()[-1] == twin.log(0).splitlines()[-1]
         assert "keepstep_reconciler_errors_total 0.0" in server.http.get("/metrics").text

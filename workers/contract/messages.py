@@ -16,7 +16,7 @@ from keepstep.reasons import Reason
 from workers.contract.names import short_id
 from workers.contract.timesheet import Timesheet
 
-SCHEMA = 3  # a node of schema 1 would ignore a job's runtime, inputs and outputs
+SCHEMA = 4  # a node of schema 3 would ignore a project's uid, and fail its jobs
 VACATES_SINCE = 3  # older coordinators ignore ``Vacate``
 
 # The server holds each field of a report to its type. ``sanitizing`` has the limits of those that declare none.
