@@ -103,12 +103,12 @@ def _report(key: Key, nodes: tuple[NodePlace, ...], look: int) -> GroupReport:
         RankReport(
             rank=place.index * GPUS + local, node_index=place.index, node_id=place.node_id, local_rank=local, generation=0,
             pid=1000 + local, state=RankState.RUNNING, phase=RankPhase.STEP, phase_at=now - look, step=look, step_at=now, step_seconds=0.2,
-            reports_steps=True, started_at=now - look,
+            reports_steps=True, started_at=now - look, node_name=place.name,
         )
         for place in nodes
         for local in range(GPUS)
     )  # fmt: skip
-    events = tuple(GroupEvent(seq, now, "Progress", f"step {seq}", 0) for seq in range(max(1, look - RECENT_EVENTS), look + 1))
+    events = tuple(GroupEvent(seq, now, "StageStarted", f"step {seq}", 0) for seq in range(max(1, look - RECENT_EVENTS), look + 1))
     return GroupReport(
         key[0], key[1], look, 0, GroupPhase.RUNNING, "Training", "trains", ranks, step=look, best_step=look, metrics={"loss": 1 / look},
         events=events, started_at=now - look,
