@@ -77,7 +77,7 @@ def _largest_quota(project: Project, types: Sequence[str]) -> int:
 
 
 def _places(spec: JobSpec) -> Iterator[tuple[str, str]]:
-    """Yield the paths and URLs that the server or an agent opens with its own rights, each with its field."""
+    """Yield the paths and URLs that the server or an agent opens for the job, each with its field."""
     yield from ((f"inputs.{name}", url) for name, url in spec.inputs.items() if isinstance(url, str) and not url.startswith(SCHEME))
     if spec.start_from is not None and spec.start_from.path is not None and not spec.start_from.in_working_dir:
         yield "start_from.path", spec.start_from.path
