@@ -20,7 +20,7 @@ from orchestrator.errors import NotFound, Refused
 from orchestrator.ports import Archive
 from workers.checkpoint.storage import LocalFolder, Untrusted, open_folder
 from workers.files import index, outputs
-from workers.files.tree import is_below, locate, walk
+from workers.files.tree import MAX_DEPTH, is_below, locate, walk
 from workers.system.memory_budget import ListTooLarge, MemoryBudget, estimate_size
 
 CHUNK = 1 << 20
@@ -81,6 +81,8 @@ class JobFiles:
         tops = [top or one for one in index.TOPS if not top or is_below(top, one)]
         if isinstance(root := self._root, LocalFolder):
             for path, info in (found for one in tops for found in walk(root, one, self._budget())):
+                if top and stat.S_ISDIR(info.st_mode):  # a download always has a ``top``, and must be complete
+                    raise StateError(f"{path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders deep; name a path without it")
                 if stat.S_ISREG(info.st_mode) and is_plain_path(path):
                     yield JobFile(path, info.st_size, None, path)
         elif tops:

@@ -14,6 +14,7 @@ from orchestrator.core.lifecycle import going_down
 from orchestrator.core.model import Attempt, Event, Job
 from orchestrator.core.restored import catch_up
 from orchestrator.core.states import Desired
+from orchestrator.errors import Unavailable
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from workers.checkpoint.outcome import read_outcome
 from workers.checkpoint.owner import read_owner
@@ -26,11 +27,12 @@ NO_FOLDER = "`keepstep db restore` suspended the job, because its folder is gone
 @dataclass
 class Findings:
     """Ids of jobs. ``continuing``: the next server runs them. ``missing``: their folders are gone. ``unknown``: they have a folder in the
-    server's storage, but are not in the backup."""
+    server's storage, but are not in the backup. ``unreadable``: why their checkpoints and pins could not be updated."""
 
     continuing: list[str] = field(default_factory=list)
     missing: list[str] = field(default_factory=list)
     unknown: list[str] = field(default_factory=list)
+    unreadable: dict[str, str] = field(default_factory=dict)
 
 
 def update_from_storage(store: SqlStore, storage: str, fence: int) -> Findings:
@@ -51,9 +53,12 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> Findings:
         if is_missing:
             found.missing.append(job.id)
             continue
-        inventory.refresh(job)
-        for checkpoint in store.checkpoint_urls(job.id):
-            store.save_pin(job.id, checkpoint, None if open_folder(checkpoint).size(PINNED) is None else time.time())
+        try:
+            inventory.refresh(job)
+            for checkpoint in store.checkpoint_urls(job.id):
+                store.save_pin(job.id, checkpoint, None if open_folder(checkpoint).size(PINNED) is None else time.time())
+        except (Unavailable, OSError) as error:  # a job can cause this, and must not prevent the restore of all others
+            found.unreadable[job.id] = str(error)
     return replace(found, unknown=sorted(unknown))
 
 

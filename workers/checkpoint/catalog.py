@@ -8,12 +8,14 @@
 from __future__ import annotations
 
 import errno
+import math
 import os
 import shutil
 import tempfile
 import threading
+import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from io import RawIOBase
 from pathlib import Path
@@ -42,7 +44,7 @@ from keepstep.snapshot.format import (
 from keepstep.snapshot.room import MARGIN, free_bytes
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.frozen_files import FrozenFiles, frozen_url, remove_unneeded
-from workers.checkpoint.imported import CheckpointFolder, open_checkpoint
+from workers.checkpoint.imported import CheckpointFolder, OpenBundles, open_checkpoint
 from workers.checkpoint.manifest_scan import scan_manifest
 from workers.checkpoint.owner import read_owner
 from workers.checkpoint.staged import share_of, size_of_share, write_staged
@@ -76,10 +78,10 @@ class CheckpointRef:
         return self.record is None or self.record.finite
 
 
-def catalog(storage_url: str, *, scan: bool = False) -> list[CheckpointRef]:
+def catalog(storage_url: str, *, scan: bool = False, deadline: float = math.inf) -> list[CheckpointRef]:
     """List the checkpoints, newest first. Reads only manifests. Raises OSError if storage itself cannot be read.
 
-    ``scan``: limit the memory, as the server must."""
+    ``scan``: limit the memory, as the server must. ``deadline``: raise TimeoutError after this ``time.monotonic()``."""
     root = open_folder(storage_url).child(FOLDER)
     names = root.folders()
     if scan and len(names) > MOST_SCANNED:
@@ -87,6 +89,8 @@ def catalog(storage_url: str, *, scan: bool = False) -> list[CheckpointRef]:
     refs: list[CheckpointRef] = []
     storage_error: OSError | None = None
     for name in names:
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"reading the manifests in {root.url} takes too long")
         parsed = parse_name(name)
         if parsed is None:
             continue
@@ -119,10 +123,12 @@ def imported(url: str, step: int) -> CheckpointRef:
 
 def inspect(url: str, world_size: int | None) -> int:
     """Return the step of any checkpoint, if its files are complete and ``world_size`` ranks can use it. Raises StateError, OSError."""
-    folder = open_checkpoint(url)
-    manifest, _ = scan_manifest(folder)
-    for file in manifest.files:
-        _open_whole(folder, file).close()
+    with ExitStack() as stack:
+        bundles = OpenBundles(stack)
+        folder = open_checkpoint(url, bundles)
+        manifest, _ = scan_manifest(folder)
+        for file in manifest.files:
+            _open_whole(folder, file, bundles).close()
     check_ranks(manifest, world_size or manifest.world_size)
     return manifest.step
 
@@ -346,7 +352,7 @@ def checked_chunks(folder: CheckpointFolder, file: FileEntry, chunk_size: int = 
         raise StateError(f"{file.name} does not match its checksum: its data was changed")
 
 
-def _open_whole(folder: CheckpointFolder, file: FileEntry) -> RawIOBase | BinaryIO:
+def _open_whole(folder: CheckpointFolder, file: FileEntry, bundles: OpenBundles | None = None) -> RawIOBase | BinaryIO:
     """Open a file at its end. Raises StateError if it is missing or has another size."""
     try:
         content = folder.open(file.name)
@@ -354,7 +360,7 @@ def _open_whole(folder: CheckpointFolder, file: FileEntry) -> RawIOBase | Binary
         if not is_frozen(file.name):
             raise StateError(f"{file.name} is missing") from None
         try:
-            content = open_checkpoint(frozen_url(folder.url)).open(file.name)
+            content = open_checkpoint(frozen_url(folder.url), bundles).open(file.name)
         except FileNotFoundError:
             raise frozen_is_missing(file.name) from None
     if (found := content.seek(0, os.SEEK_END)) != file.bytes:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from typing import IO, Any
+from zipfile import ZipFile
 
 from keepstep.snapshot.tar import tar_members
 from workers.checkpoint.storage import CHUNK, LocalFolder, RemoteFolder, open_folder
@@ -38,23 +39,40 @@ class PackedFolder:
 CheckpointFolder = LocalFolder | RemoteFolder | PackedFolder
 
 
-def open_checkpoint(url: str) -> CheckpointFolder:
+class OpenBundles:
+    """Keeps bundles open until ``stack`` closes, because opening one reads its whole list of files."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack = stack
+        self._bundles: dict[str, ZipFile] = {}
+
+    def open(self, url: str) -> ZipFile:
+        if url not in self._bundles:
+            self._bundles[url] = self._stack.enter_context(open_bundle(_open_stored(url, self._stack)))
+        return self._bundles[url]
+
+
+def open_checkpoint(url: str, bundles: OpenBundles | None = None) -> CheckpointFolder:
     """Return the files of any checkpoint, for reading."""
     if url.endswith(".tar"):
-        return PackedFolder(url, partial(_in_tar, url, {}))
+        return PackedFolder(url, partial(_in_tar, url, bundles, {}))
     if _IN_BUNDLE.fullmatch(url):
-        return PackedFolder(url, lambda name, stack: _file(f"{url}/{name}", stack))
+        return PackedFolder(url, lambda name, stack: _file(f"{url}/{name}", bundles, stack))
     return open_folder(url)
 
 
-def _file(url: str, stack: ExitStack) -> tuple[IO[bytes], int, int]:
+def _open_stored(url: str, stack: ExitStack) -> Any:
+    folder, _, name = url.rpartition("/")
+    return stack.enter_context(open_folder(folder or "/").open(name))
+
+
+def _file(url: str, bundles: OpenBundles | None, stack: ExitStack) -> tuple[IO[bytes], int, int]:
     """Open a file, which may be in a bundle. Returns (the file, 0, its size in bytes)."""
     inside = _IN_BUNDLE.fullmatch(url)
-    folder, _, name = (inside[1] if inside else url).rpartition("/")
-    file: Any = stack.enter_context(open_folder(folder or "/").open(name))
     if not inside:
+        file = _open_stored(url, stack)
         return file, 0, file.seek(0, io.SEEK_END)
-    bundle = stack.enter_context(open_bundle(file))
+    bundle = (bundles or OpenBundles(stack)).open(inside[1])
     try:
         entry = bundle.getinfo(inside[2])
     except KeyError:
@@ -62,9 +80,11 @@ def _file(url: str, stack: ExitStack) -> tuple[IO[bytes], int, int]:
     return stack.enter_context(bundle.open(entry)), 0, entry.file_size
 
 
-def _in_tar(url: str, members: dict[str, tuple[int, int]], name: str, stack: ExitStack) -> tuple[IO[bytes], int, int]:
+def _in_tar(
+    url: str, bundles: OpenBundles | None, members: dict[str, tuple[int, int]], name: str, stack: ExitStack
+) -> tuple[IO[bytes], int, int]:
     """The first call fills ``members``, because listing a tar in a bucket takes one request per file."""
-    file = _file(url, stack)[0]
+    file = _file(url, bundles, stack)[0]
     if not members:
         file.seek(0)
         members |= tar_members(file)

@@ -14,6 +14,7 @@ from keepstep.snapshot.tree import StateError
 from workers.checkpoint.storage import open_folder, read_small
 
 OWNER = "owner.json"
+_NUMBER_LIMIT = 10**9  # of attempts and generations, as in the names of checkpoints
 
 
 @dataclass(frozen=True)
@@ -32,9 +33,11 @@ def read_owner(storage_url: str) -> FolderOwner | None:
     folder = open_folder(storage_url)
     if folder.size(OWNER) is None:
         return None
-    with contextlib.suppress(ValueError, TypeError, KeyError, RecursionError, StateError):
+    with contextlib.suppress(ValueError, TypeError, KeyError, OverflowError, RecursionError, StateError):
         found = json.loads(read_small(folder, OWNER))
-        return FolderOwner(str(found["job_id"]), int(found["attempt"]), int(found["generation"]))
+        owner = FolderOwner(str(found["job_id"]), int(found["attempt"]), int(found["generation"]))
+        if max(abs(owner.attempt), abs(owner.generation)) < _NUMBER_LIMIT:
+            return owner
     return None
 
 

@@ -121,16 +121,22 @@ def remove_entry(folder: int, name: str) -> None:
 def remove_contents(top: int) -> None:
     """Empty a folder as far as possible, even if its owner has made parts of it read-only."""
     with contextlib.suppress(OSError):
-        for folder, name in walk_bottom_up(top, _unlock_and_list):
+        for folder, name in walk_bottom_up(top, _remove_leaves):
             with contextlib.suppress(OSError):
                 remove_entry(folder, name)
 
 
-def _unlock_and_list(folder: Path) -> list[str]:
+def _remove_leaves(folder: Path) -> list[str]:
+    """Unlock a folder, and remove its files and empty folders without holding their names. Return the names that are left."""
     mode = folder.stat().st_mode
     if mode & stat.S_IRWXU != stat.S_IRWXU:
         with contextlib.suppress(OSError):
             folder.chmod(stat.S_IMODE(mode) | stat.S_IRWXU)
+    with os.scandir(folder) as entries:
+        for entry in entries:
+            with contextlib.suppress(OSError):
+                remove = os.rmdir if entry.is_dir(follow_symlinks=False) else os.unlink
+                remove(entry.path)
     return os.listdir(folder)
 
 

@@ -86,6 +86,8 @@ def restore(
         show.line(f"The folders of these jobs are gone. Active ones get suspended: {', '.join(done.missing)}")
     if done.unknown:
         show.line(f"These jobs are not in the backup. A server ends them if they run, and their folders stay: {', '.join(done.unknown)}")
+    for job_id, problem in done.unreadable.items():
+        show.remark(f"warning: job {job_id} may lack the checkpoints and pins since the backup: {problem}")
 
 
 def _clean_up_on_sigterm() -> None:

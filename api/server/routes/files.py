@@ -36,7 +36,8 @@ STORAGE = threads.Threads("files")
 @router.get("", summary="List a job's files")
 async def files(here: ServerContext, ref: Ref, path: Top = "", limit: Limit = 50, cursor: Cursor = None) -> Page[answers.File]:
     """The stored outputs, the working directory and `KEEPSTEP_CHECKPOINT_DIR`, sorted by path. Leaves out links, pipes, mounts, folders
-    that the job cannot read or that are over 100 deep, and names with a backslash or invalid UTF-8."""
+    that the job cannot read or that are over 100 deep, and names with a backslash or invalid UTF-8.
+    If `path` contains such a folder, the answer is 409 `files_damaged`."""
     after = _path_in(cursor)
     found = await STORAGE.ask(lambda: [file for file in here.files_of(here.service.job(ref)).below(path) if file.path > after])
     items = [answers.File(path=file.path, bytes=file.bytes, xxh3=file.xxh3) for file in found[:limit]]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Generator
 from typing import TypeVar
 
@@ -67,9 +68,10 @@ class StoredCheckpoints:
         raise Unavailable if the folder does not exist."""
 
         def look() -> dict[str, CheckpointRecord | None]:
+            deadline = time.monotonic() + LISTING_S  # otherwise, forged manifests could hold a reader for days
             if expected and not open_folder(url).exists():
                 raise FileNotFoundError(f"{url} is missing, although the job has checkpoints there")
-            return {found.url: found.record for found in catalog.catalog(url, scan=True) if found.manifest}
+            return {found.url: found.record for found in catalog.catalog(url, scan=True, deadline=deadline) if found.manifest}
 
         return self._answer(look, self._listings, limit_s=LISTING_S)
 

@@ -142,3 +142,11 @@ def test_a_job_cannot_lead_server_or_client_out_of_its_folder(server: Running) -
 @pytest.mark.parametrize("outputs", [{"a": "../x"}, {"a": "/x"}, {"a": "."}, {"a.json": "x"}])
 def test_a_bad_output_is_refused_at_submit(server: Running, outputs: dict[str, str]) -> None:
     assert server.http.post("/api/v1/jobs", json=server.spec(outputs=outputs)).json()["errors"][0]["field"].startswith("outputs")
+
+
+def test_a_download_never_skips_a_folder(server: Running, tmp_path: Path) -> None:
+    home = job_with_outputs(server, {"w": b"x"})
+    (home / "work" / ("d/" * 101)).mkdir(parents=True)
+    assert server.http.get(f"/api/v1/jobs/{home.name}/files/download?path=work").status_code == 409
+    assert "folders deep" in keepstep("download", home.name, "work", "-o", str(tmp_path / "all")).stderr
+    assert keepstep("download", home.name, "work/out", "-o", str(tmp_path / "part")).returncode == 0

@@ -253,3 +253,14 @@ def test_a_backup_that_fails_leaves_no_file_and_overwrites_none(url: str, engine
     with pytest.raises(Unavailable):
         back_up(settings(tmp_path, url), folder / "new.db")
     assert [file.read_text() for file in folder.iterdir()] == ["older"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("attempt", ["Infinity", "1e30"])
+def test_the_folder_of_one_job_cannot_prevent_a_restore(backup: Path, tmp_path: Path, attempt: str) -> None:
+    folder = tmp_path / "storage/jobs" / job_id(1)
+    (folder / "owner.json").write_text(f'{{"job_id": "{job_id(1)}", "attempt": {attempt}, "generation": 0}}')
+    (folder / "checkpoints").symlink_to("/etc")
+    done, _ = restore(settings(tmp_path), backup, force=False)
+    assert done.continuing == [job_id(1)]
+    assert "not a plain folder" in done.unreadable[job_id(1)]

@@ -3,10 +3,12 @@
 import json
 import shutil
 import tracemalloc
+import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import xxhash
@@ -24,11 +26,11 @@ DENSE = b"[[[[[[[[]]]]]]]]," * 100_000
 
 
 @contextmanager
-def little_memory() -> Iterator[None]:
+def little_memory(limit: float = 20e6) -> Iterator[None]:
     tracemalloc.start()
     try:
         yield
-        assert tracemalloc.get_traced_memory()[1] < 20e6
+        assert tracemalloc.get_traced_memory()[1] < limit
     finally:
         tracemalloc.stop()
 
@@ -106,3 +108,31 @@ def test_too_many_folders_are_neither_damage_nor_an_empty_list(large: Path, limi
     monkeypatch.setattr(f"workers.checkpoint.{limit}", 0)
     with pytest.raises(Unavailable, match="remove"):
         StoredCheckpoints().listed(str(large.parents[1]), expected=True)
+
+
+def test_a_listing_stops_at_its_deadline(large: Path) -> None:
+    with pytest.raises(TimeoutError, match="too long"):
+        catalog.catalog(str(large.parents[1]), scan=True, deadline=0.0)
+
+
+def test_a_bundle_is_opened_once_for_all_files_of_a_checkpoint(tmp_path: Path) -> None:
+    frozen = frozen_file("a" * 16, "b" * 16)
+    files = [FileEntry(name, 1, "c" * 16) for name in (rank_file(0), frozen)]
+    path = tmp_path / f"{'0' * 64}.zip"
+    with zipfile.ZipFile(path, "w") as bundle:
+        bundle.writestr(f"step/{MANIFEST}", manifest_bytes(Manifest(JOB, 1, 2, 3, 1, [[0]], 4.5, 6.5, files)))
+        bundle.writestr(f"step/{rank_file(0)}", "x")
+        bundle.writestr(f"frozen/{frozen}", "x")
+    with patch("zipfile.ZipFile", wraps=zipfile.ZipFile) as opened:
+        assert catalog.inspect(f"{path}/step", 1) == 3
+    assert opened.call_count == 1
+
+
+def test_deleting_holds_no_list_of_files(tmp_path: Path) -> None:
+    folder = open_folder(str(tmp_path / JOB))
+    folder.make()
+    for number in range(2000):
+        (tmp_path / JOB / f"{number:0250}").touch()
+    with little_memory(300_000):
+        folder.remove_all()
+    assert not folder.exists()
