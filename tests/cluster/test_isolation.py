@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pwd
+import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -44,6 +45,12 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 def uid_of(site: Server, project: str) -> int:
     return next(found["uid"] for found in site.get("/projects")["items"] if found["name"] == project)
+
+
+def address_for_ray(pid: int) -> tuple[str, int]:
+    """Return where an actor answers Ray. Only that socket dates from the time when it was root."""
+    listeners = [one for one in psutil.Process(pid).net_connections("tcp") if one.status == psutil.CONN_LISTEN]
+    return "127.0.0.1", next(one.laddr.port for one in listeners if os.stat(f"/proc/{pid}/fd/{one.fd}").st_uid == 0)
 
 
 def warm_launcher_of(job: Job) -> psutil.Process:
@@ -102,9 +109,14 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
 
     kill(victim.pid(1))
     victim.recovered(1)
-    for pid in (*victim.actors("Coordinator"), agent_of(victim.pid(1)).pid):
+    actors = [*victim.actors("Coordinator"), agent_of(victim.pid(1)).pid]
+    addresses = [address_for_ray(pid) for pid in actors]
+    for pid in actors:
         kill(pid)
     assert victim.recovered(2, 120)["restored_from"] == "memory"
+    for address in addresses:  # Ray would send its token to a job that listens there
+        with pytest.raises(OSError, match="already in use"):
+            socket.create_server(address).close()
     victim.let_finish()
     assert (victim.wait()["state"], victim.get()["attempt"]) == ("SUCCEEDED", 1)
     assert [path for path in victim.home.rglob("*") if path.lstat().st_uid != uid] == [victim.home / "work/enough"]

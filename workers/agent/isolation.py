@@ -16,6 +16,7 @@ from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.preparation import cache
 from workers.system import memory_limits
 from workers.system.memory_limits import LauncherCgroups
+from workers.system.port_guard import guard_ports
 from workers.system.private_files import claim_folder, make_private
 from workers.system.processes import LINKS, SHM, TMP, USERS_TMP, make_folders, record_group
 from workers.system.unix_users import (
@@ -88,6 +89,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     if user.refusal is not None:
         raise CannotSwitch(user.refusal)
     check_ray(user.name)
+    guard_ports(TMP / mark if mark else None)  # before this process joins the job's cgroup, which ends with the job
     home = None
     if user.uid is None:
         account = find_user(user.name)

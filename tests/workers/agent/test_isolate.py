@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 import sys
 import tempfile
@@ -18,19 +19,27 @@ from tests.workers.make import spec
 from workers.agent.isolation import isolate
 from workers.preparation import cache
 from workers.system import memory_limits, processes
+from workers.system.file_rights import FileUser, file_rights_of
 from workers.system.private_files import make_private
 
 pytestmark = [pytest.mark.slow, needs_root]
 UID, STRANGER = 54_321, 1
 MARK = "job-isolatetests.1.0@us"
 ISOLATES = f"""
-import json, os, sys
+import json, os, socket, sys
 from tests.workers.make import spec
 from workers.agent import isolation
 from workers.contract.group_spec import UnixUser
+from workers.system import port_guard
 isolation.STORAGE_PAUSES_S = (0,)
+port_guard.GUARD_S = 0.01
+host = os.environ.get("GUARDED_HOST", "127.0.0.1")
+server = socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET, dualstack_ipv6=":" in host)
+port = server.getsockname()[1]
+client, accepted = socket.create_connection(("127.0.0.1", port)), server.accept()
 found = isolation.isolate(spec(unix_user=UnixUser("ks-vision", True, {UID}), storage_url=sys.argv[1]), *sys.argv[2:])
-print(json.dumps(vars(found) | dict(uid=os.getuid(), logins=os.environ["AWS_CONFIG_FILE"]), default=str))
+socket.create_connection(("127.0.0.1", port))
+print(json.dumps(vars(found) | dict(port=port, uid=os.getuid(), logins=os.environ["AWS_CONFIG_FILE"]), default=str))
 """
 
 
@@ -108,3 +117,15 @@ def test_a_storage_that_refuses_root_ends_a_new_job(public: Path) -> None:
     found = run_isolate(public, storage="/sys/job")
     assert "Root must be able to write" in found["problem"]
     assert not found["may_pass"]
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "::"] if socket.has_dualstack_ipv6() else ["127.0.0.1"])
+def test_nobody_gets_the_port_of_a_dead_agent(public: Path, monkeypatch: pytest.MonkeyPatch, host: str) -> None:
+    """Ray would send its token there."""
+    monkeypatch.setenv("GUARDED_HOST", host)
+    address = ("127.0.0.1", run_isolate(public, MARK)["port"])
+    processes.end_group(MARK)
+    with file_rights_of(FileUser(UID, UID)), pytest.raises(OSError, match="already in use"):
+        socket.create_server(address, reuse_port=True).close()
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection(address)
