@@ -6,6 +6,9 @@ devices from SIMULATED_DEVICES. The demo's test covers GPUs that the server assi
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -19,9 +22,15 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 DEVICES = SIMULATED | {"SIMULATED_DEVICES": "0,1,2,3", "ACCELERATE_USE_CPU": "false"}
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _compiled_device(pytestconfig: pytest.Config) -> None:
+    skip_without_compiler()
+    if pytestconfig.getoption("--unix-users"):  # they cannot write in build/
+        subprocess.check_call([sys.executable, "-c", "import torch"], env=os.environ | SIMULATED)
+
+
 @pytest.mark.exhaustive
 def test_ddp_on_two_devices_of_a_node_survives_the_loss_of_a_rank(server: Server, tmp_path: Path) -> None:
-    skip_without_compiler()
     job = held_jobs.submit(server, "with_torch.py", 1, WRAPPER="ddp", HOLDS=str(RANK_DIES_AT), **DEVICES)
     held_jobs.wait_held(job, RANK_DIES_AT)
     kill(job.pid(1))
@@ -39,5 +48,4 @@ def test_ddp_on_two_devices_of_a_node_survives_the_loss_of_a_rank(server: Server
     ],
 )
 def test_a_job_survives_the_loss_of_a_rank_and_a_node(server: Server, tmp_path: Path, script: str, wrapper: str) -> None:
-    skip_without_compiler()
     held_jobs.assert_survives_a_lost_rank_and_node(server, script, tmp_path, WRAPPER=wrapper, **DEVICES)
