@@ -84,6 +84,8 @@ def test_reports(server: Running, visitor: Visitor, count: int) -> None:  # noqa
     """Each report becomes rows and answers. Only a sample also passes through SQL and HTTP, which takes ten times as long."""
     store, fence, honest = server.control.store, server.control.leadership.fence, honest_reports()
     Placed(store, fence=fence, success={"steps": 1000})
+    for client in (server.http, visitor):  # between two samples, the server may close an idle connection just as we reuse it
+        client.headers["Connection"] = "close"
     job, attempt = store.job(JOB), store.attempt(JOB, 1)
     step = decide(job, attempt, honest[0])
     assert not step.attempt.intake.problems
