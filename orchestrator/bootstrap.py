@@ -25,10 +25,9 @@ from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.storage.home import require_home
 from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.adapters.vault import FernetVault
-from orchestrator.core.group_spec import Roots, bundle_url, roots, storage_url
+from orchestrator.core.group_spec import Roots, bundle_url, roots
 from orchestrator.core.isolation import DEFAULT_UIDS
 from orchestrator.core.lease import Lease, foreign
-from orchestrator.core.model import Job
 from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.user_limits import UserLimits
 from orchestrator.jobs.checkpoint_inventory import Inventory
@@ -155,10 +154,7 @@ def assemble(
     secrets = JobSecrets(store, FernetVault(keys))
     places = roots(storage)
     bundles = Bundles(places.bundles)
-
-    def folder_of(job: Job) -> str:
-        return storage_url(job.id, job.spec, places)
-
+    folder_of = places.folder_of
     stored, costs = StoredCheckpoints(), costs or Costs(store, clock)
     inventory = Inventory(store, stored, folder_of)
     unix_users = ProjectUsers(store, places, uids)

@@ -43,13 +43,13 @@ REFUSALS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)  # the last on
 class Isolation:
     """``problem``: why the job must not run here. ``warning``: what is not enforced. ``key``: signs files that the job must not forge.
 
-    ``may_pass``: the problem may be an outage or a fault of this node, so the job deserves another attempt."""
+    ``is_transient``: the problem may be an outage or a fault of this node, so the job deserves another attempt."""
 
     problem: str | None = None
     warning: str | None = None
     key: bytes = b""
     cgroups: LauncherCgroups | None = None
-    may_pass: bool = False
+    is_transient: bool = False
 
 
 def isolate(spec: GroupSpec, mark: str | None = None) -> Isolation:
@@ -57,7 +57,7 @@ def isolate(spec: GroupSpec, mark: str | None = None) -> Isolation:
     user = spec.unix_user
     if user is None or (user.optional and os.geteuid() != 0):
         return _keep_user(mark)
-    may_pass = False
+    is_transient = False
     try:
         return _become_user(user, spec, mark)
     except CannotSwitch as error:
@@ -65,13 +65,13 @@ def isolate(spec: GroupSpec, mark: str | None = None) -> Isolation:
     except OSError as error:
         problem = f"cannot run as the Unix user {user.name}: {error}"
         # A wrong setup already shows in the coordinator of a new job.
-        may_pass = error.errno not in REFUSALS or mark is not None or spec.first_generation > 0
+        is_transient = error.errno not in REFUSALS or mark is not None or spec.first_generation > 0
         if os.geteuid() == 0:
             problem += ". Root must be able to write in the storage. In a container, project_uids must be among its ids"
     if os.geteuid() == 0:
         with contextlib.suppress(OSError, CannotSwitch):
             switch_to(NOBODY)  # even a refused job has paths that this process would open
-    return Isolation(problem, key=os.urandom(32), may_pass=may_pass)
+    return Isolation(problem, key=os.urandom(32), is_transient=is_transient)
 
 
 def _keep_user(mark: str | None) -> Isolation:

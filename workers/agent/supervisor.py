@@ -93,7 +93,7 @@ class Supervisor:
         self.shm, self.tmp = own(SHM) / self.mark, temporary_folder(self.mark)
         self.problem = isolation.problem
         self._problem_kind = FailureClass.USER if self.problem else FailureClass.UNKNOWN  # the node may be fine for other projects
-        if isolation.may_pass:
+        if isolation.is_transient:
             self._problem_kind = FailureClass.INFRASTRUCTURE
         self._cgroups = isolation.cgroups
         self._input_changed = False  # ``problem`` is a ChangedInput

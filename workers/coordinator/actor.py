@@ -185,7 +185,7 @@ class Coordinator:
         found = await self.agents.find(lambda: self.shell.end_request is not None)
         self.clock.reach(self.shell.take_over(found.values(), self.clock.now()))
         if self._isolation.problem and self.group.outcome is None:
-            outcome = Outcome.LOST if self._isolation.may_pass else Outcome.FAILED
+            outcome = Outcome.LOST if self._isolation.is_transient else Outcome.FAILED
             self.shell.group = self.group.close(self.clock.now(), outcome, Reason.CANNOT_START, self._isolation.problem)
         await self.agents.lead(self.shell.term, found)
 

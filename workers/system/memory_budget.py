@@ -8,7 +8,7 @@ ENTRY_BYTES = 128  # of a small object that holds the strings
 
 
 class ListTooLarge(OSError):
-    """An OSError, because it says nothing about the data: nobody may count that as damaged."""
+    """A listing exceeds its budget. It is an OSError, so that callers do not treat the data as damaged."""
 
 
 def estimate_size(*strings: str) -> int:

@@ -91,7 +91,8 @@ def test_an_agent_gets_its_folders_back_and_deletes_nothing(public: Path) -> Non
     assert run_isolate(public, MARK)["problem"] is None
     for folder in (*taken, link):
         assert_private(folder, UID)
-    assert [path.parent.stat().st_uid for path in public.glob("*.taken-*/planted")] == [STRANGER] * 3
+    kept = [path.resolve() for path in public.glob("*.taken-*")]  # with fs.protected_symlinks, even root cannot follow that link
+    assert [(path.stat().st_uid, os.listdir(path)) for path in kept] == [(STRANGER, ["planted"])] * 3
 
 
 def test_root_gets_its_folder_back_before_its_agent_reads_a_state_there(public: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,13 +111,13 @@ def test_root_moves_no_folder_whose_name_an_operator_chose(public: Path) -> None
 def test_an_outage_of_the_storage_is_not_the_jobs_error(public: Path, mark: tuple[str, ...]) -> None:
     found = run_isolate(public, *mark, storage="not-mounted/job")
     assert "not-mounted" in found["problem"]
-    assert (found["uid"], found["may_pass"]) == (NOBODY, True)
+    assert (found["uid"], found["is_transient"]) == (NOBODY, True)
 
 
 def test_a_storage_that_refuses_root_ends_a_new_job(public: Path) -> None:
     found = run_isolate(public, storage="/sys/job")
     assert "Root must be able to write" in found["problem"]
-    assert not found["may_pass"]
+    assert not found["is_transient"]
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::"] if socket.has_dualstack_ipv6() else ["127.0.0.1"])
