@@ -32,6 +32,11 @@ PROMISES = {
         "api/people/test_job_rights.py::test_a_link_into_the_jobs_own_mounts_leads_to_no_other_files",
         "workers/agent/test_isolate.py::test_logins_never_come_from_a_planted_home",
     ],
+    "Ray's token, from the network and from whoever takes a port of Ray": [
+        "orchestrator/adapters/test_ray_tls.py::test_only_a_holder_of_the_token_receives_it",
+        "workers/agent/test_isolate.py::test_an_agent_keeps_no_certificate_with_which_its_job_could_accept_rays_calls",
+        "workers/agent/test_isolate.py::test_a_job_that_could_intercept_rays_token_is_refused",
+    ],
     "All other files, from what a job does to its folder": [
         "api/people/test_job_rights.py::test_a_link_into_the_jobs_own_mounts_leads_to_no_other_files",
         "api/people/test_job_rights.py::test_a_hard_link_gives_no_rights",

@@ -25,7 +25,7 @@ command -v keepstep > /dev/null || { echo "KeepStep is not installed in $environ
 
 export KEEPSTEP_STATE_DIR=${KEEPSTEP_STATE_DIR:-$HOME/keepstep}  # on a file system that all nodes share
 export KEEPSTEP_SHM_ROOT=/dev/shm/ks-$SLURM_JOB_ID KEEPSTEP_TMP_ROOT=/tmp/ks-$SLURM_JOB_ID
-export RAY_AUTH_MODE=token
+export RAY_AUTH_MODE=token RAY_USE_TLS=${RAY_USE_TLS:-1}
 saved=$KEEPSTEP_STATE_DIR/saved-for-next-allocation  # ids of suspended jobs
 submitted=$KEEPSTEP_STATE_DIR/submitted-$SLURM_JOB_ID  # exists once the specs of this allocation are jobs
 START_S=900

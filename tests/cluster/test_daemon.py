@@ -87,9 +87,10 @@ def nodes(cluster: embedded_cluster.Cluster, state_dir: Path) -> Iterator[RayClu
 
 def _ask(cluster: embedded_cluster.Cluster, program: str) -> Any:
     """Run a Ray client in another process and return its variable ``answer``. It exits without waiting for Ray's threads."""
-    before = "import json, os, sys\nfrom orchestrator.adapters.ray import session\nsession.connect(*sys.argv[1:])\nimport ray\n"
+    before = "import json, os, sys\nfrom orchestrator.adapters.ray import session\n"
+    before += f"session.connect({cluster.address!r}, {cluster.ray_variables})\nimport ray\n"
     after = "\nprint(json.dumps(answer), flush=True)\nos._exit(0)"
-    command = [sys.executable, "-c", before + program + after, cluster.address, cluster.token]
+    command = [sys.executable, "-c", before + program + after]
     return json.loads(subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=60, check=True).stdout.splitlines()[-1])
 
 
@@ -194,7 +195,7 @@ def test_a_control_service_that_is_silent_is_unavailable_until_it_speaks(cluster
 def test_an_address_without_a_listener_is_unavailable_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "ray", None)  # Ray would keep trying, so it must not even be imported
     with pytest.raises(Unavailable, match=r"cannot connect to 127\.0\.0\.1:1:"):
-        session.connect("127.0.0.1:1", "token")
+        session.connect("127.0.0.1:1", {})
 
 
 def test_its_workers_import_nothing_from_the_current_folder_of_a_driver(

@@ -16,7 +16,6 @@ from orchestrator.adapters.db.engine import open_engine, writing
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import JOBS
 from orchestrator.adapters.ray import embedded_cluster
-from orchestrator.adapters.ray.session import ray_environment
 from tests.cluster.conftest import Job, Server, wait_for
 from tests.cluster.inspecting import ray_view
 from workers.system.processes import MARK
@@ -33,7 +32,7 @@ def cluster(tmp_path: Path) -> Iterator[embedded_cluster.Cluster]:
 
 @pytest.fixture
 def servers(cluster: embedded_cluster.Cluster, tmp_path: Path) -> Iterator[list[Server]]:
-    settings = {"KEEPSTEP_RAY_ADDRESS": cluster.address, **ray_environment(cluster.token)}
+    settings = {"KEEPSTEP_RAY_ADDRESS": cluster.address, **cluster.ray_variables}
     servers = [Server(tmp_path / name, **settings) for name in ("ours", "theirs")]
     for server in servers:
         server.state_dir.mkdir()
@@ -94,7 +93,7 @@ def test_each_removes_only_its_own_unknown_or_ended_groups(
         assert_undisturbed(kept, pids[kept])
         kept.let_finish()
         assert kept.wait()["state"] == "SUCCEEDED"
-        (tmp_path / "cluster.json").write_text(json.dumps({"address": cluster.address, "token": cluster.token}))
+        (tmp_path / "cluster.json").write_text(json.dumps(vars(cluster)))
         view = wait_for("Ray has all its resources", lambda: (v := ray_view(tmp_path / "cluster.json"))["free"] == v["total"] and v, 20)
         assert view["actors"] == view["placement_groups"] == []
     finally:

@@ -6,6 +6,7 @@ import json
 import os
 import pwd
 import socket
+import ssl
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -61,7 +62,7 @@ def targets(site: Server, victim: Job) -> dict[str, object]:
     rank = psutil.Process(victim.pid(0))
     env, cluster = json.loads((victim.home / "work/variables-0").read_text()), json.loads((site.state_dir / "cluster.json").read_text())
     checkpoint = next(victim.home.rglob("manifest.json"))
-    own = [site.state_dir / "token", site.state_dir / "cluster.json", cluster["temp_dir"], site.storage / "bundles"]
+    own = [site.state_dir / "token", site.state_dir / "cluster.json", cluster["certificate"], cluster["temp_dir"], site.storage / "bundles"]
     warm = warm_launcher_of(victim)
     return {
         "files": [str(path) for path in (*own, victim.home, checkpoint, warm.cwd(), env["HOME"], env["KEEPSTEP_SHM"], env["TMPDIR"])],
@@ -110,13 +111,11 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     kill(victim.pid(1))
     victim.recovered(1)
     actors = [*victim.actors("Coordinator"), agent_of(victim.pid(1)).pid]
-    addresses = [address_for_ray(pid) for pid in actors]
     for pid in actors:
+        with socket.create_connection(address_for_ray(pid)) as connection, pytest.raises(ssl.SSLCertVerificationError):
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_socket(connection, server_hostname="localhost")  # it shows a certificate
         kill(pid)
     assert victim.recovered(2, 120)["restored_from"] == "memory"
-    for address in addresses:  # Ray would send its token to a job that listens there
-        with pytest.raises(OSError, match="already in use"):
-            socket.create_server(address).close()
     victim.let_finish()
     assert (victim.wait()["state"], victim.get()["attempt"]) == ("SUCCEEDED", 1)
     assert [path for path in victim.home.rglob("*") if path.lstat().st_uid != uid] == [victim.home / "work/enough"]

@@ -19,6 +19,7 @@ from tests.cluster.conftest import KEEPSTEP, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("KEEPSTEP_", "RAY_"))} | {
+    "RAY_USE_TLS": "1",
     "RAY_AUTH_MODE": "token",
     "RAY_AUTH_TOKEN": "0" * 64,
 }

@@ -16,7 +16,6 @@ import httpx
 import pytest
 
 from orchestrator.adapters.ray import embedded_cluster
-from orchestrator.adapters.ray.session import ray_environment
 from tests.machine_speed import stretch_by_load
 from tests.orchestrator.store.conftest import PostgresServer
 
@@ -62,7 +61,7 @@ def environment(postgres: PostgresServer, cluster: embedded_cluster.Cluster, tmp
     own = {name: value for name, value in os.environ.items() if not name.startswith(("KEEPSTEP_", "RAY_"))}
     return own | {
         "KEEPSTEP_DATABASE_URL": postgres.new_database(), "KEEPSTEP_RAY_ADDRESS": cluster.address, "KEEPSTEP_TOKEN": TOKEN,
-        "KEEPSTEP_STORAGE": str(tmp_path / "storage"), "OMP_NUM_THREADS": "1", **ray_environment(cluster.token),
+        "KEEPSTEP_STORAGE": str(tmp_path / "storage"), "OMP_NUM_THREADS": "1", **cluster.ray_variables,
     }  # fmt: skip
 
 

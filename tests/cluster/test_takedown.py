@@ -10,7 +10,6 @@ import pytest
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray import embedded_cluster
-from orchestrator.adapters.ray.session import ray_environment
 from tests.cluster.conftest import Server, running, wait_for
 
 pytestmark = pytest.mark.cluster
@@ -75,7 +74,7 @@ def test_after_down_and_a_bare_up_jobs_go_on_on_the_same_gpus_unless_they_had_en
 def test_jobs_in_an_existing_ray_go_on_when_the_embedded_one_from_before_is_ended(own_server: Server, tmp_path: Path) -> None:
     stop(own_server)
     existing = embedded_cluster.start(tmp_path / "existing", nodes=1)
-    joined = Server(own_server.state_dir, KEEPSTEP_RAY_ADDRESS=existing.address, **ray_environment(existing.token))
+    joined = Server(own_server.state_dir, KEEPSTEP_RAY_ADDRESS=existing.address, **existing.ray_variables)
     try:
         joined.up()
         job = joined.counting()

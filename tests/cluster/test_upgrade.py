@@ -71,7 +71,7 @@ def head(program: str, port: int, **settings: str) -> Iterator[None]:
 
 
 def ray_tls(folder: Path) -> dict[str, str]:
-    """Return the variables that deploy/systemd/README.md names. The new cluster uses them, which saves that recipe a test of its own."""
+    """Return the variables for an operator's own certificates. The new cluster uses them, which saves them a test of their own."""
     authority = trustme.CA()
     authority.cert_pem.write_to_path(folder / "ca.pem")
     (machine := authority.issue_cert("127.0.0.1", "localhost")).cert_chain_pems[0].write_to_path(folder / "machine.pem")

@@ -16,17 +16,17 @@ from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.preparation import cache
 from workers.system import memory_limits
 from workers.system.memory_limits import LauncherCgroups
-from workers.system.port_guard import guard_ports
 from workers.system.private_files import claim_folder, make_private
 from workers.system.processes import LINKS, SHM, TMP, USERS_TMP, make_folders, record_group
+from workers.system.ray_token import derive_key, is_token_required, read_token
 from workers.system.unix_users import (
     CODE_FOLDERS,
     MOVE_CODE,
     MOVE_STORAGE,
     NOBODY,
+    TURN_ON_TLS,
     CannotSwitch,
     check_ray,
-    derived_key,
     device_groups,
     find_user,
     hand_over,
@@ -86,10 +86,12 @@ def _keep_user(mark: str | None) -> Isolation:
 
 def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation:
     """Raises CannotSwitch, OSError."""
+    has_tls = _leave_machine_certificate()  # first, because a refused process gives up root too
     if user.refusal is not None:
         raise CannotSwitch(user.refusal)
     check_ray(user.name)
-    guard_ports(TMP / mark if mark else None)  # before this process joins the job's cgroup, which ends with the job
+    if not has_tls:
+        raise CannotSwitch(f"{user.name} could intercept Ray's token, and so run programs as root; ask an admin to {TURN_ON_TLS}")
     home = None
     if user.uid is None:
         account = find_user(user.name)
@@ -97,7 +99,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
         home = _beside_cache(f"-home.{user.uid}") or Path(f"/var/tmp/keepstep-home.{user.uid}")
         account = make_account(user.name, user.uid, home)
         _hold_folder(home, account)  # even a coordinator or a refused agent runs the programs that the logins there name
-    key = derived_key(mark or spec.key)
+    key = derive_key(read_token(), mark or spec.key)
     _hand_over_with_retries(user, spec, account)
     cgroups, warning = None, None
     if mark:
@@ -118,6 +120,16 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     if mark and home:
         make_private(home)
     return Isolation(None, warning, key, cgroups)
+
+
+def _leave_machine_certificate() -> bool:
+    """Change to a certificate that a job may see. Return False if Ray does not use KeepStep's certificates. Raises OSError."""
+    from workers.system import ray_tls  # workers without a Unix user save the time and memory of this import
+
+    if not (is_token_required() and ray_tls.uses_authority_of(read_token())):
+        return False
+    ray_tls.use_client_certificate(read_token())
+    return True
 
 
 def _hold_folder(folder: Path, account: pwd.struct_passwd) -> None:

@@ -10,7 +10,6 @@ import contextlib
 import ctypes
 import fcntl
 import grp
-import hmac
 import os
 import pwd
 import stat
@@ -23,11 +22,11 @@ from typing import Any
 
 from keepstep.client.exposed_secrets import exposed
 from workers.system.descriptors import FOLDER_HANDLE, change_owner, closing
+from workers.system.ray_token import TOKEN, TOKEN_FILE, find_token_file, is_token_required
 
 PR_SET_DUMPABLE = 4
 NO_GROUP = 65534
 REMOVE_S = 10.0
-TOKEN, TOKEN_FILE = "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"
 JOBS_HOME = "KEEPSTEP_JOBS_HOME"  # HOME of the job's processes
 OF_ROOT = (
     TOKEN_FILE, "MAIL", "XDG_", "SUDO_", "SSH_", "KRB5", "KUBECONFIG", "NETRC", "FSSPEC_", "AZURE_", "GOOGLE_APPLICATION_CREDENTIALS",
@@ -41,6 +40,7 @@ DEVICES = ("nvidia*", "kfd", "dri/renderD*", "infiniband/uverbs*", "infiniband/r
 CODE_FOLDERS = (Path(os.__file__).parent, Path(sys.prefix), Path(__file__).parent)
 MOVE_CODE = "install Python and KeepStep where all users can read them, such as /opt/keepstep"
 MOVE_STORAGE = "move the storage to a folder such as /srv/keepstep, and set KEEPSTEP_STORAGE to it"
+TURN_ON_TLS = "start `keepstep head`, `keepstep worker` and the server with RAY_USE_TLS=1, and without RAY_TLS_* variables"
 _suffix = ""
 
 
@@ -110,18 +110,8 @@ def check_ray(name: str) -> None:
     """Raise CannotSwitch unless this process may switch to a user, and that would keep a job out of Ray."""
     if os.geteuid() != 0:
         raise CannotSwitch(f"Ray does not run as root, so it cannot switch to {name}; start `keepstep head` and `keepstep worker` as root")
-    if os.environ.get("RAY_AUTH_MODE") != "token":
+    if not is_token_required():
         raise CannotSwitch(f"Ray has no token, so {name} could run programs as root; set RAY_AUTH_MODE=token and {TOKEN} on all machines")
-
-
-def derived_key(purpose: str) -> bytes:
-    """Return a key that every process of this Ray cluster can compute before it switches, and no job. Raises OSError."""
-    token = os.environ.get(TOKEN) or _token_file().read_text()
-    return hmac.digest(token.strip().encode(), purpose.encode(), "sha256")
-
-
-def _token_file() -> Path:
-    return Path(os.environ.get(TOKEN_FILE) or "~/.ray/auth_token").expanduser().absolute()
 
 
 def hand_over(folder: Path, account: pwd.struct_passwd) -> None:
@@ -140,7 +130,7 @@ def switch_to(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> No
     """Give up root in all threads. Raises OSError, and CannotSwitch if the user can read Ray's token."""
     global _suffix
     uid, gid = account.pw_uid, account.pw_gid
-    token_file = None if os.environ.get(TOKEN) else _token_file()
+    token_file = find_token_file()
     _leave_terminal()
     os.chdir("/")
     os.setgroups([*os.getgrouplist(account.pw_name, gid), *more_groups])

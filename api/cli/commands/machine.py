@@ -17,6 +17,7 @@ from keepstep.client.errors import SettingsError
 if TYPE_CHECKING:
     from orchestrator.adapters.ray.network_node import Machine
 
+NO_TLS = "warning: tokens and secrets cross the network in clear, and projects cannot have Unix users. Set RAY_USE_TLS=1 on all machines"
 RAY_PORT = 6379
 HeadAddress = Annotated[
     str | None, typer.Option("--address", help="This machine's address for the others. Default: that of the card with the default route.")
@@ -46,8 +47,8 @@ def head(
 ) -> None:
     """Connect several machines to a cluster. Run this on one of them, and `keepstep worker` on the others.
 
-    This runs the head of a Ray cluster. If it stops, all jobs start again from their newest checkpoints. Set RAY_AUTH_MODE=token and the
-    same RAY_AUTH_TOKEN on all machines, or everyone in the network can run programs on them.
+    This runs the head of a Ray cluster. If it stops, all jobs start again from their newest checkpoints. Set RAY_USE_TLS=1,
+    RAY_AUTH_MODE=token and the same RAY_AUTH_TOKEN on all machines, or everyone in the network can run programs on them.
     """
     from orchestrator.adapters.ray.network_node import Machine
 
@@ -107,6 +108,7 @@ def record(
 
 def _run(machine: Machine, as_json: bool, cluster: str | None = None, port: int = 0) -> None:
     from orchestrator.adapters.ray.network_node import run
+    from workers.system import ray_tls
 
     stop, runs = threading.Event(), threading.Event()
 
@@ -128,5 +130,7 @@ def _run(machine: Machine, as_json: bool, cluster: str | None = None, port: int 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, end)
     if not as_json:
+        if not ray_tls.is_enabled():
+            show.remark(NO_TLS)
         show.remark("starting ...")
     run(machine, stop, ready, cluster, port)

@@ -37,8 +37,8 @@ class ClusterProvider(Protocol):
 
     here: Mapping[str, str]
 
-    def open(self) -> tuple[str, str | None]:
-        """Return the cluster's address and token. Starts an embedded cluster if needed. Raises Unavailable."""
+    def open(self) -> tuple[str, dict[str, str]]:
+        """Return the cluster's address and the variables for a driver. Starts an embedded cluster if needed. Raises Unavailable."""
         ...
 
     def gone(self) -> str | None:
@@ -138,8 +138,8 @@ class RayCluster:
 
     def open(self) -> None:
         """Connect, without retries. Raises Unavailable."""
-        address, token = self._home.open()
-        cluster = ClusterAddress(address, token, self._namespace, dict(self._home.here), self._warm)
+        address, variables = self._home.open()
+        cluster = ClusterAddress(address, variables, self._namespace, dict(self._home.here), self._warm)
         self._driver = Driver(cluster, self._log, self._wake.set, self._check_now.set)
         self._opened_at = time.monotonic()
 

@@ -53,7 +53,7 @@ def main() -> None:
     try:
         cluster: ClusterAddress = server.recv()
         try:
-            session.connect(cluster.address, cluster.token, cluster.namespace)
+            session.connect(cluster.address, cluster.variables, cluster.namespace)
         except Exception as error:
             responses.send(0, False, str(error))
             os._exit(1)

@@ -38,11 +38,11 @@ SEND_S = 5  # a working driver accepts messages at once
 
 @dataclass(frozen=True)
 class ClusterAddress:
-    """Where a driver connects. ``namespace``: Ray's; it separates installations that share a cluster. ``here``: see
+    """Where a driver connects. ``namespace``: Ray's; it separates installations that share a cluster. ``variables``, ``here``: see
     ClusterProvider. ``warm``: the frameworks that nodes keep warm."""
 
     address: str
-    token: str | None
+    variables: dict[str, str]
     namespace: str
     here: dict[str, str] = field(default_factory=dict)
     warm: tuple[str, ...] = ()

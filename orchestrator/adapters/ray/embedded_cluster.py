@@ -31,7 +31,7 @@ from orchestrator.busy import busy
 from orchestrator.errors import Unavailable
 from workers.contract.messages import SCHEMA
 from workers.preparation import cache, engines
-from workers.system import memory_limits
+from workers.system import memory_limits, ray_tls
 from workers.system.private_files import is_own_folder, make_private, private_file, remove_own
 from workers.system.processes import CLUSTER_MARK, SHM_ROOT, TMP_ROOT, read_variable, remove_home, sweep
 from workers.system.unix_users import of_other_users, remove_as
@@ -40,6 +40,7 @@ _log = logging.getLogger(__name__)
 TRIES = 3  # on a busy machine; within START_S seconds
 STARTER = "orchestrator.adapters.ray.local_nodes"
 LAST_CLUSTER = "last-cluster.json"  # the record of the cluster that was stopped last
+CERTIFICATE = "cluster.pem"  # not in /tmp, which gets cleaned: Ray reads it for each new connection
 RESTART_INTERVAL_S = 10.0  # at least, between restarts of lost nodes
 KILL_INTERVAL_S = 0.1
 _OBJECT_STORE_BYTES = 200 * 1024**2  # shared by all nodes
@@ -52,7 +53,8 @@ Labels = Mapping[str, Mapping[str, str]]
 @dataclass(frozen=True)
 class Cluster:
     """An embedded cluster. ``address``: host:port. ``temp_dir``: Ray's files. ``nodes``: without the head. ``cpus_per_node``: None means
-    all cores, at least 2. ``labels``: by node name. ``version``: of the KeepStep that started it; 0.1 has left that out."""
+    all cores, at least 2. ``labels``: by node name. ``version``: of the KeepStep that started it; 0.1 has left that out.
+    ``certificate``: the path of its bundle for TLS; 0.2 has none."""
 
     id: str
     address: str
@@ -63,6 +65,13 @@ class Cluster:
     cpus_per_node: int | None = None
     labels: Labels = field(default_factory=dict)
     version: str = ""
+    certificate: str = ""
+
+    @property
+    def ray_variables(self) -> dict[str, str]:
+        """The environment that its processes and drivers must share."""
+        tls = ray_tls.variables_for(Path(self.certificate)) if self.certificate else {ray_tls.USE_TLS: "0"}
+        return ray_environment(self.token) | tls
 
 
 def own_version() -> str:
@@ -116,6 +125,8 @@ def _start(state_dir: Path, nodes: int, gpus_per_node: int, cpus_per_node: int |
     try:
         for folder in (shared_memory(cluster.id), temporary_files(cluster.id)):  # now, before other users can learn the name
             make_private(folder)
+        bundle = ray_tls.issue_bundle(cluster.token, ray_tls.LOOPBACK_HOSTS)
+        cluster = replace(cluster, certificate=str(ray_tls.write_bundle(state_dir / CERTIFICATE, bundle)))
         cluster = replace(cluster, address=_launch(state_dir, cluster, range(1, nodes + 1), deadline - time.monotonic()))
     except BaseException:
         stop(state_dir)
@@ -160,7 +171,7 @@ class EmbeddedCluster:
         self._restart: subprocess.Popen[str] | None = None
         self._restarted_at = -RESTART_INTERVAL_S
 
-    def open(self) -> tuple[str, str | None]:
+    def open(self) -> tuple[str, dict[str, str]]:
         try:
             cluster = start(self._state_dir, self._nodes, self._gpus, labels=self._labels)
         except (StartFailed, OSError) as error:
@@ -174,7 +185,7 @@ class EmbeddedCluster:
             raise SettingsError("local_labels: the running cluster has other labels; leave the setting out, or first run `keepstep down`")
         self._nodes, self._gpus, self._head, self._raylets = cluster.nodes, cluster.gpus_per_node, head(cluster), _raylets(cluster)
         self.here = _variables(cluster)
-        return cluster.address, cluster.token
+        return cluster.address, cluster.ray_variables
 
     def restart_lost_nodes(self) -> None:
         """Restart nodes whose raylet has ended. Raylets also exit after Ray has not heard from them for some seconds."""
@@ -222,6 +233,7 @@ def stop(state_dir: Path) -> bool:
         remove_own(folder)
         for users_folder, uid in of_other_users(folder).items():
             remove_as(uid, [users_folder])
+    (state_dir / CERTIFICATE).unlink(missing_ok=True)
     if cluster.address:  # it did start, so its size is worth remembering
         with suppress(FileNotFoundError):  # a server that lost the cluster may stop it too
             _file(state_dir).replace(state_dir / LAST_CLUSTER)
@@ -301,7 +313,7 @@ def _environment(state_dir: Path, cluster: Cluster) -> dict[str, str]:
         "RAY_USAGE_STATS_ENABLED": "0",
         "RAY_raylet_start_wait_time_s": "5",  # limit of one check for a registered raylet; the starter repeats it
     }
-    return inherited | ray_environment(cluster.token) | _variables(cluster) | own
+    return inherited | cluster.ray_variables | _variables(cluster) | own
 
 
 def _variables(cluster: Cluster) -> dict[str, str]:

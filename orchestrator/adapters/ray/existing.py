@@ -11,11 +11,16 @@ from orchestrator.errors import Unavailable
 KNOCK_S = 2.0
 
 
+def split_address(address: str) -> tuple[str, int]:
+    """Return the host and the port of host:port. Raises ValueError."""
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), int(port)
+
+
 def check_reachable(address: str) -> None:
     """Check that something accepts connections at ``address``. Ray itself would try for a minute, uninterruptibly. Raises Unavailable."""
-    host, _, port = address.rpartition(":")
     try:
-        socket.create_connection((host.strip("[]"), int(port)), timeout=KNOCK_S).close()
+        socket.create_connection(split_address(address), timeout=KNOCK_S).close()
     except (OSError, ValueError) as error:  # ValueError: no port in the address
         raise Unavailable(f"ray: cannot connect to {address}: {error}") from error
 
@@ -28,9 +33,9 @@ class Existing:
     def __init__(self, address: str) -> None:
         self._address = address
 
-    def open(self) -> tuple[str, str | None]:
+    def open(self) -> tuple[str, dict[str, str]]:
         check_reachable(self._address)
-        return self._address, None
+        return self._address, {}
 
     def restart_lost_nodes(self) -> None:
         """Do nothing: KeepStep does not manage these nodes."""

@@ -5,6 +5,7 @@ Its processes end with this one. So whatever supervises this process, such as sy
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import tempfile
@@ -17,10 +18,11 @@ from typing import Any
 
 import psutil
 
-from orchestrator.adapters.ray import node_processes
+from orchestrator.adapters.ray import node_processes, tls
 from orchestrator.adapters.ray.existing import check_reachable
 from orchestrator.adapters.ray.session import ray_environment
 from orchestrator.errors import Unavailable
+from workers.system.descriptors import closing
 from workers.system.private_files import make_private
 
 CHECK_INTERVAL_S = 0.5
@@ -53,6 +55,7 @@ def run(machine: Machine, stop: threading.Event, ready: Callable[[str], None], h
     for name, value in (ray_environment(None) | {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "5"}).items():
         os.environ.setdefault(name, value)  # before Ray is imported
     with _folder(machine.temp_dir) as temp_dir:
+        tls.prepare_process(head, machine.address, temp_dir.with_name("worker.pem" if head else "head.pem"))
         node = _start(machine, str(temp_dir), head, port)
         try:
             ready(node.gcs_address)
@@ -94,7 +97,11 @@ def _folder(chosen: Path | None) -> Iterator[Path]:
 
     Of earlier starts in a ``chosen`` folder, only the logs of the last one stay. Raises Unavailable if the folder cannot be used."""
     if chosen is None:
-        with tempfile.TemporaryDirectory(prefix="keepstep-", dir="/tmp", ignore_cleanup_errors=True) as parent:
+        with (
+            tempfile.TemporaryDirectory(prefix="keepstep-", dir="/tmp", ignore_cleanup_errors=True) as parent,
+            closing(os.open(parent, os.O_RDONLY)) as held,
+        ):
+            fcntl.flock(held, fcntl.LOCK_SH)  # or systemd-tmpfiles would remove the certificate
             yield Path(parent) / "ray"
         return
     try:

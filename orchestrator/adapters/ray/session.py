@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import wait
 from functools import partial
 from typing import TypeVar
 
+from orchestrator.adapters.ray import tls
 from orchestrator.adapters.ray.existing import check_reachable
 from orchestrator.errors import Unavailable
 from workers.system.background import Calls
@@ -46,15 +47,16 @@ def ray_environment(token: str | None) -> dict[str, str]:
     return settings | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token, "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
 
 
-def connect(address: str, token: str | None = None, namespace: str = "keepstep") -> None:
+def connect(address: str, variables: Mapping[str, str], namespace: str = "keepstep") -> None:
     """Connect this process to the cluster at ``address`` (host:port). A process can connect only once.
 
-    ``token``: the embedded cluster's. For other clusters, pass None; Ray reads RAY_AUTH_TOKEN or its own files. ``namespace``: Ray's, for
+    ``variables``: the token and certificate of the embedded cluster. For others, the environment has them. ``namespace``: Ray's, for
     names of actors and placement groups. Raises Unavailable after CONNECT_S, or sooner if the address stops accepting connections.
     """
     check_reachable(address)
     os.environ.pop("RAY_ADDRESS", None)
-    os.environ.update(ray_environment(token))
+    os.environ.update({**ray_environment(None), **variables})
+    tls.prepare_process(address)
     # By default, Ray aborts a driver that has lost its cluster for a minute.
     os.environ.update({"RAY_gcs_rpc_server_reconnect_timeout_s": str(10 * 365 * 24 * 3600)})
     import ray

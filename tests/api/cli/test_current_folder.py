@@ -67,7 +67,7 @@ def test_the_server(trapped: Path, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_process_that_speaks_to_ray(trapped: Path, tmp_path: Path) -> None:
     with pytest.raises(Unavailable, match=r"cannot connect to 127\.0\.0\.1:1"):
-        Driver(ClusterAddress("127.0.0.1:1", None, "test"), tmp_path / "said", lambda: None, lambda: None)
+        Driver(ClusterAddress("127.0.0.1:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
 
 
 @pytest.mark.slow

@@ -5,9 +5,10 @@ import sys
 from pathlib import Path
 
 from orchestrator.adapters.ray import session
+from orchestrator.adapters.ray.embedded_cluster import Cluster
 
-cluster = json.loads(Path(sys.argv[1]).read_text())
-session.connect(cluster["address"], cluster["token"])
+cluster = Cluster(**json.loads(Path(sys.argv[1]).read_text()))
+session.connect(cluster.address, cluster.ray_variables)
 
 import ray  # noqa: E402
 from ray._private.state import available_resources_per_node  # noqa: E402

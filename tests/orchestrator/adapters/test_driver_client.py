@@ -32,8 +32,8 @@ class Here:
 
     here: ClassVar[dict[str, str]] = {}
 
-    def open(self) -> tuple[str, str | None]:
-        return "here:1", None
+    def open(self) -> tuple[str, dict[str, str]]:
+        return "here:1", {}
 
     def gone(self) -> str | None:
         return None
@@ -87,7 +87,7 @@ def test_an_answer_that_comes_just_when_silence_is_noted_ends_it(tmp_path: Path,
     monkeypatch.setattr(driver_client, "PROGRAM", ["-c", DEAF_TO_OTHERS])
     monkeypatch.setattr(driver_client, "STUCK_S", 0.0)
     monkeypatch.setitem(driver_client.LIMITS_S, "observe", 0.1)
-    driver = driver_client.Driver(driver_client.ClusterAddress("here:1", None, "test"), tmp_path / "said", lambda: None, lambda: None)
+    driver = driver_client.Driver(driver_client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
 
     def now() -> float:
         moment = time.monotonic()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 import subprocess
 import sys
 import tempfile
@@ -13,33 +12,28 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography import x509
 
 from tests.users import NOBODY, needs_root, readable_python
 from tests.workers.make import spec
 from workers.agent.isolation import isolate
 from workers.preparation import cache
-from workers.system import memory_limits, processes
-from workers.system.file_rights import FileUser, file_rights_of
+from workers.system import memory_limits, processes, ray_tls
 from workers.system.private_files import make_private
 
 pytestmark = [pytest.mark.slow, needs_root]
 UID, STRANGER = 54_321, 1
 MARK = "job-isolatetests.1.0@us"
 ISOLATES = f"""
-import json, os, socket, sys
+import json, os, sys
 from tests.workers.make import spec
 from workers.agent import isolation
 from workers.contract.group_spec import UnixUser
-from workers.system import port_guard
 isolation.STORAGE_PAUSES_S = (0,)
-port_guard.GUARD_S = 0.01
-host = os.environ.get("GUARDED_HOST", "127.0.0.1")
-server = socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET, dualstack_ipv6=":" in host)
-port = server.getsockname()[1]
-client, accepted = socket.create_connection(("127.0.0.1", port)), server.accept()
 found = isolation.isolate(spec(unix_user=UnixUser("ks-vision", True, {UID}), storage_url=sys.argv[1]), *sys.argv[2:])
-socket.create_connection(("127.0.0.1", port))
-print(json.dumps(vars(found) | dict(port=port, uid=os.getuid(), logins=os.environ["AWS_CONFIG_FILE"]), default=str))
+path = os.environ["RAY_TLS_SERVER_CERT"]
+tls = dict(bundle=os.access(path, os.R_OK) and open(path).read(), is_writable=os.access(path, os.W_OK))
+print(json.dumps(vars(found) | tls | dict(uid=os.getuid(), logins=os.environ["AWS_CONFIG_FILE"]), default=str))
 """
 
 
@@ -53,10 +47,12 @@ def public() -> Iterator[Path]:
         memory_limits.remove(cgroup)
 
 
-def run_isolate(public: Path, *mark: str, storage: str = "job") -> Any:
+def run_isolate(public: Path, *mark: str, storage: str = "job", **settings: str) -> Any:
     """Return the result of an agent, or without ``mark`` of a coordinator."""
     env = os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "token", "TMPDIR": str(public)}
     env |= {cache.ROOT: f"{public}/cache", processes.SHM_ROOT: f"{public}/shm", processes.TMP_ROOT: f"{public}/tmp"}
+    machine_bundle = ray_tls.write_bundle(public / "machine.pem", ray_tls.issue_bundle("token", ["127.0.0.1"]))
+    env |= ray_tls.variables_for(machine_bundle) | settings
     command = [*readable_python(public / "empty"), sys.executable, "-c", ISOLATES, str(public / storage), *mark]
     return json.loads(subprocess.check_output(command, env=env, cwd=Path(__file__).parents[3]))
 
@@ -120,13 +116,15 @@ def test_a_storage_that_refuses_root_ends_a_new_job(public: Path) -> None:
     assert not found["is_transient"]
 
 
-@pytest.mark.parametrize("host", ["127.0.0.1", "::"] if socket.has_dualstack_ipv6() else ["127.0.0.1"])
-def test_nobody_gets_the_port_of_a_dead_agent(public: Path, monkeypatch: pytest.MonkeyPatch, host: str) -> None:
-    """Ray would send its token there."""
-    monkeypatch.setenv("GUARDED_HOST", host)
-    address = ("127.0.0.1", run_isolate(public, MARK)["port"])
-    processes.end_group(MARK)
-    with file_rights_of(FileUser(UID, UID)), pytest.raises(OSError, match="already in use"):
-        socket.create_server(address, reuse_port=True).close()
-    with pytest.raises(ConnectionRefusedError):
-        socket.create_connection(address)
+def test_an_agent_keeps_no_certificate_with_which_its_job_could_accept_rays_calls(public: Path) -> None:
+    found = run_isolate(public, MARK)
+    extensions = x509.load_pem_x509_certificate(found["bundle"].encode()).extensions
+    assert list(extensions.get_extension_for_class(x509.ExtendedKeyUsage).value) == [x509.OID_CLIENT_AUTH]
+    assert not found["is_writable"]
+
+
+@pytest.mark.parametrize("setting", [{"RAY_USE_TLS": "0"}, {"RAY_AUTH_TOKEN": "other"}], ids=["no TLS", "another authority"])
+def test_a_job_that_could_intercept_rays_token_is_refused(public: Path, setting: dict[str, str]) -> None:
+    found = run_isolate(public, **setting)
+    assert "RAY_USE_TLS=1" in found["problem"]
+    assert found["uid"] == NOBODY

@@ -1,0 +1,80 @@
+"""Prepares a node or a driver for a cluster with TLS, and names settings that differ from the head's. Ray itself would just time out."""
+
+from __future__ import annotations
+
+import os
+import socket
+import ssl
+from pathlib import Path
+
+from orchestrator.adapters.ray.existing import split_address
+from orchestrator.errors import Unavailable
+from workers.system import ray_tls
+from workers.system.ray_token import TOKEN, is_token_required, read_token
+
+HANDSHAKE_S = 5.0
+MIN_TOKEN_LENGTH = 32  # a certificate lets everyone test guesses offline
+_HOST_MISMATCHES = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH, X509_V_ERR_IP_ADDRESS_MISMATCH
+
+
+def prepare_process(head: str | None, own_address: str | None = None, bundle_path: Path | None = None) -> None:
+    """Give this process a certificate if it needs one, and compare with the ``head`` (host:port). Call this before Ray is imported.
+
+    ``bundle_path``: a file for the certificate, if child processes need it too. Raises Unavailable."""
+    if not ray_tls.needs_certificate():
+        if head and not ray_tls.is_enabled():
+            _check_head_has_no_tls(head)
+        return
+    hosts = ray_tls.own_hosts()
+    if own_address:
+        hosts.add(own_address)
+    if head:
+        hosts.add(split_address(head)[0])  # a driver on the head's machine goes by that name
+    bundle = ray_tls.issue_bundle(_read_strong_token(), hosts)
+    try:
+        path = ray_tls.write_bundle(bundle_path, bundle) if bundle_path else ray_tls.hold_bundle(bundle)
+    except OSError as error:
+        raise Unavailable(f"ray: cannot store this machine's certificate: {error}") from error
+    os.environ.update(ray_tls.variables_for(path))
+    if head:
+        _check_head_certificate(head, path)
+
+
+def _read_strong_token() -> str:
+    remedy = f"Set RAY_AUTH_MODE=token and the same {TOKEN} on all machines. `openssl rand -hex 32` makes one"
+    try:
+        token = read_token() if is_token_required() else ""
+    except OSError as error:
+        raise Unavailable(f"ray: cannot read the token: {error}. {remedy}") from error
+    if len(token) < MIN_TOKEN_LENGTH:
+        raise Unavailable(f"ray: RAY_USE_TLS needs a token of at least {MIN_TOKEN_LENGTH} characters. {remedy}")
+    return token
+
+
+def _check_head_has_no_tls(address: str) -> None:
+    if isinstance(_try_handshake(address, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)), ssl.SSLCertVerificationError):
+        raise Unavailable(f"ray: the head at {address} uses TLS. Set RAY_USE_TLS=1 here too")
+
+
+def _check_head_certificate(address: str, bundle_path: Path) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(bundle_path)
+    context.load_cert_chain(bundle_path)
+    error = _try_handshake(address, context)
+    if isinstance(error, ssl.SSLCertVerificationError):
+        if error.verify_code in _HOST_MISMATCHES:
+            raise Unavailable(f"ray: the head does not know itself as {address}. Use the address that `keepstep head` has printed")
+        raise Unavailable(f"ray: the head at {address} has the certificate of another cluster. {TOKEN} must be the same as on the head")
+    if isinstance(error, ssl.SSLError | ConnectionResetError):
+        raise Unavailable(f"ray: the head at {address} does not answer with TLS. Start `keepstep head` with RAY_USE_TLS=1 too")
+
+
+def _try_handshake(address: str, context: ssl.SSLContext) -> OSError | None:
+    host, port = split_address(address)
+    context.set_alpn_protocols(["h2"])
+    try:
+        with socket.create_connection((host, port), HANDSHAKE_S) as connection:
+            context.wrap_socket(connection, server_hostname=host).close()
+    except OSError as error:
+        return error
+    return None
