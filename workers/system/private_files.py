@@ -47,8 +47,8 @@ def make_private(folder: Path) -> None:
         claim_folder(folder, 0, os.getegid())
     with contextlib.suppress(FileExistsError):
         folder.mkdir(parents=True, mode=0o700)
-    if (problem := ownership_problem(folder)) is not None:
-        raise PermissionError("; ".join(problem))
+    if not is_own_folder(folder):  # also if it is gone: another user may bring it back
+        raise PermissionError("; ".join(_explain_ownership(folder)))
     if folder.stat().st_mode & OTHERS:
         folder.chmod(0o700)
 
@@ -91,6 +91,10 @@ def ownership_problem(folder: Path) -> tuple[str, str] | None:
     """Return why ``make_private`` would refuse this folder, and the remedy. None if it would not."""
     if is_own_folder(folder) or not os.path.lexists(folder):
         return None
+    return _explain_ownership(folder)
+
+
+def _explain_ownership(folder: Path) -> tuple[str, str]:
     what = "is not a folder" if is_own(folder) else f"belongs to {owner(folder)}"
     return f"{folder} {what}, so KeepStep cannot keep private files there", f"run `sudo rm -r {folder}`"
 

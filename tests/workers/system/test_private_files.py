@@ -112,3 +112,14 @@ def test_what_belongs_to_another_user_is_not_removed(open_place: Path) -> None:
     os.chown(open_place / "theirs", NOBODY, NOBODY)
     remove_own(open_place / "theirs")
     assert (open_place / "theirs").exists()
+
+
+@needs_root
+def test_another_users_folder_is_refused_even_if_it_was_briefly_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """That user can rename it back and forth."""
+    folder = tmp_path / "cache"
+    folder.mkdir()
+    os.chown(folder, NOBODY, NOBODY)
+    monkeypatch.setattr(os.path, "lexists", lambda _: False)
+    with pytest.raises(PermissionError, match="belongs to user"):
+        make_private(folder)
