@@ -26,6 +26,7 @@ from workers.system.ray_token import TOKEN, TOKEN_FILE, find_token_file, is_toke
 
 PR_SET_DUMPABLE = 4
 NO_GROUP = 65534
+RESERVED_GROUP = 65535  # no account has it, so no user can attach a debugger to a process of this group
 REMOVE_S = 10.0
 JOBS_HOME = "KEEPSTEP_JOBS_HOME"  # HOME of the job's processes
 OF_ROOT = (
@@ -72,8 +73,9 @@ def remove_as(uid: int, paths: Iterable[Path]) -> None:
     """Remove files and folders with the rights of a user, as far as possible."""
     if existing := [path for path in paths if os.path.lexists(path)]:
         with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-            rights: dict[str, Any] = {"user": uid, "group": NO_GROUP, "extra_groups": [], "env": {"PATH": os.defpath}, "cwd": "/"}
-            subprocess.run(["rm", "-rf", "--", *existing], capture_output=True, timeout=REMOVE_S, check=False, **rights)
+            rights: dict[str, Any] = {"user": uid, "group": RESERVED_GROUP, "extra_groups": [], "env": {"PATH": os.defpath}, "cwd": "/"}
+            streams: dict[str, Any] = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
+            subprocess.run(["rm", "-rf", "--", *existing], start_new_session=True, timeout=REMOVE_S, check=False, **rights, **streams)
 
 
 def find_user(name: str) -> pwd.struct_passwd:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import pwd
 import subprocess
 import sys
 import tempfile
@@ -11,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.users import needs_root
-from workers.system.unix_users import CannotSwitch, device_groups, make_account
+from tests.users import NOBODY, needs_root
+from workers.system.unix_users import CannotSwitch, device_groups, make_account, remove_as
 
 SWITCHES = """
 import json, os, pwd, fsspec.config
@@ -78,3 +79,17 @@ def test_an_automatic_user_gets_only_the_groups_that_gpus_need(tmp_path: Path) -
         (tmp_path / name).chmod(mode)
         os.chown(tmp_path / name, 0, group)
     assert device_groups(tmp_path) == {44}
+
+
+@needs_root
+def test_a_user_cannot_take_over_the_removal_of_its_files(open_place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A debugger needs the same user and group, and `adduser --system` gives a user the group of nobody."""
+    os.chown(open_place, NOBODY, NOBODY)
+    program = open_place / "rm"
+    program.write_text(f"#!/bin/sh\nPATH={os.defpath}\necho $(id -g) $(cut -d ' ' -f 6 /proc/self/stat) > {open_place}/ids\n")
+    program.chmod(0o755)
+    monkeypatch.setattr(os, "defpath", str(open_place))
+    remove_as(NOBODY, [open_place])
+    group, session = map(int, (open_place / "ids").read_text().split())
+    assert group not in {account.pw_gid for account in pwd.getpwall()}
+    assert session != os.getsid(0)
