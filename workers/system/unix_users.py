@@ -165,6 +165,7 @@ def _replace_logins(account: pwd.struct_passwd) -> None:
     for name in {*secrets, *(name for name in os.environ if name.startswith(OF_ROOT))}:
         del os.environ[name]  # the job can read the environment of all that we start
     os.environ.update({name: os.path.join(account.pw_dir, path) for name, path in LOGINS.items()})
+    os.environ.setdefault("AWS_DATA_PATH", "/nonexistent")  # or the user's config could name rules, which call methods in botocore
     os.environ.update({"HOME": "/nonexistent", JOBS_HOME: account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name})
     if (config := sys.modules.get("fsspec.config")) is not None:
         config.conf.clear()

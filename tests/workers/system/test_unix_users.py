@@ -93,3 +93,14 @@ def test_a_user_cannot_take_over_the_removal_of_its_files(open_place: Path, monk
     group, session = map(int, (open_place / "ids").read_text().split())
     assert group not in {account.pw_gid for account in pwd.getpwall()}
     assert session != os.getsid(0)
+
+
+@needs_root
+def test_its_aws_library_loads_no_rules_of_the_job(open_place: Path) -> None:
+    pytest.importorskip("botocore")
+    (open_place / ".aws").mkdir()
+    (open_place / ".aws/config").write_text("[default]\ndata_path = /of-the-job\nregion = its-region\n")
+    script = "import botocore.session" + SWITCHES.replace("/home/of-the-job", str(open_place))
+    script += "print(*map(botocore.session.Session().get_config_variable, ['region', 'data_path']))"
+    printed = subprocess.check_output([sys.executable, "-c", script], env={"NCCL_DEBUG": ""}, text=True)
+    assert printed.splitlines()[-1] == "its-region /nonexistent"
