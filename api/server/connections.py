@@ -72,10 +72,15 @@ def most() -> int:
 class Connection(H11Protocol):
     """One connection of a client."""
 
+    below_tls: asyncio.Transport | None = None  # the TCP transport; that of TLS stops working if it is closed twice
     _since = 0.0  # when the server began to wait for the current request
     _patience: asyncio.TimerHandle | None = None
     _parts = 0  # header lines and parameters of the current request so far
     _end = b""  # last bytes received of it
+
+    @property
+    def _tcp(self) -> asyncio.Transport:
+        return self.below_tls or self.transport
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -120,7 +125,7 @@ class Connection(H11Protocol):
         if not self._has_token():
             return False
         state = self.scope["state"]
-        is_sending = self.transport.get_write_buffer_size() > 0
+        is_sending = self._tcp.get_write_buffer_size() > 0
         return not state[TASK].done() or (state[IS_ADMIN] and is_sending)
 
     def on_response_complete(self) -> None:
@@ -129,7 +134,7 @@ class Connection(H11Protocol):
 
     def give_way(self) -> None:
         self.connections.discard(self)  # uvicorn would remove it only later
-        self.transport.abort()
+        self._tcp.abort()
 
     def _make_room(self) -> None:
         """Close the oldest tenth of the idle and anonymous connections. Closing only one each time would be too slow in a flood."""

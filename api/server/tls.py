@@ -33,6 +33,7 @@ class TlsConnection(SSLProtocol):
         return getattr(self._http.transport, "max_size", HANDSHAKE_BYTES)
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        self._http.below_tls = transport
         super().connection_made(transport)
         self._handshakes[self._handshake] = transport
         if len(self._handshakes) > connections.most() // 2:

@@ -63,3 +63,19 @@ def test_large_bodies_pass_in_both_directions(client: httpx.Client) -> None:
     for _ in range(2):
         answer = client.post("/", content=body)
         assert (answer.headers["scheme"], answer.content == body) == ("https", True)
+
+
+def test_clients_that_ignore_the_end_of_tls_give_way(client: httpx.Client, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(connections, "most", lambda: 4)
+    monkeypatch.setattr(connections, "LINGER_S", 0)
+    context = trusted(str(client.base_url), str(tmp_path / "server.pem"))
+    with ExitStack() as stack:
+        held = []
+        for _ in range(10):
+            connection = stack.enter_context(context.wrap_socket(socket.create_connection(("127.0.0.1", client.base_url.port or 0), 10)))
+            connection.sendall(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+            while connection.recv(1000):
+                pass
+            held.append(connection)
+        assert select.select(held, [], [], 0)[0] == held[:6]
+        assert client.get("/").status_code == 200
