@@ -74,10 +74,10 @@ class Users(OnBehalf):
         return user, token, secret
 
     def change(self, name: str, role: UserRole | None, projects: Sequence[str] | None) -> User:
-        """Change a user's role, or replace their projects. Raises NotFound ``user_not_found``."""
+        """Change a user's role, or replace their projects. Raises Forbidden, NotFound ``user_not_found``."""
         known = self._user(name)
         user = replace(known, role=role or known.role, projects=tuple(sorted(set(projects))) if projects else known.projects)
-        self._audit(user, ended=self._store.save_user(user))
+        self._audit(user, ended=self._store.save_user(user, self.principal.token_id))
         return user
 
     def remove(self, name: str) -> None:

@@ -46,9 +46,10 @@ class SqlPeople:
             connection.execute(insert(TOKENS), row(TOKENS, token) | {"sha256": sha256})
         return True
 
-    def save_user(self, user: User) -> list[str]:
-        """Change a user, and end what only their old role could create."""
+    def save_user(self, user: User, token_id: str | None) -> list[str]:
+        """Change a user, and end what only their old role could create. Raises Forbidden unless ``token_id`` is still an admin's."""
         with writing(self._engine) as connection:
+            lock_creator(connection, token_id, Permission.ADMINISTER)
             _add_projects(connection, user)
             connection.execute(update(USERS).where(USERS.c.name == user.name), row(USERS, user, ("role", "projects")))
             return revoke_beyond_role(connection, user)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sqlalchemy import ColumnElement, Connection, delete, select, update
+from sqlalchemy import BindParameter, ColumnElement, Connection, bindparam, delete, select, update
 
 from orchestrator.adapters.db.tables import TARGETS, TOKENS, USERS
 from orchestrator.core.access import TABLE, Permission, User, UserRole
@@ -28,10 +28,10 @@ def revoke_tokens(connection: Connection, chosen: ColumnElement[bool]) -> list[s
     ended = []
     while tokens := connection.execute(select(TOKENS).where(chosen)).all():
         ids = [token.id for token in tokens]
-        connection.execute(delete(TOKENS).where(TOKENS.c.id.in_(ids)))
+        connection.execute(delete(TOKENS).where(TOKENS.c.id.in_(_inline(ids))))
         ended += [f"token {token.name!r} of user {token.user}" for token in tokens]
         ended += _remove_targets(connection, ids)
-        chosen = TOKENS.c.created_with.in_(ids)
+        chosen = TOKENS.c.created_with.in_(_inline(ids))
     return ended
 
 
@@ -40,7 +40,7 @@ def revoke_beyond_role(connection: Connection, user: User) -> list[str]:
     own = connection.scalars(select(TOKENS.c.id).where(TOKENS.c.user == user.name)).all()
     ended = []
     if Permission.ADMINISTER not in TABLE[user.role]:
-        ended += revoke_tokens(connection, TOKENS.c.created_with.in_(own) & (TOKENS.c.user != user.name))
+        ended += revoke_tokens(connection, TOKENS.c.created_with.in_(_inline(own)) & (TOKENS.c.user != user.name))
         _expire_with_creators(connection, own)
     if Permission.OPERATE not in TABLE[user.role]:
         ended += _remove_targets(connection, own)
@@ -56,13 +56,18 @@ def forget_expired(connection: Connection, before: float) -> None:
 def _expire_with_creators(connection: Connection, creator_ids: Sequence[str]) -> None:
     creator = TOKENS.alias()
     limit = select(creator.c.expires_at).where(creator.c.id == TOKENS.c.created_with).scalar_subquery()
-    shorten = update(TOKENS).where(TOKENS.c.created_with.in_(creator_ids), TOKENS.c.expires_at > limit).values(expires_at=limit)
+    shorten = update(TOKENS).where(TOKENS.c.created_with.in_(_inline(creator_ids)), TOKENS.c.expires_at > limit).values(expires_at=limit)
     while connection.execute(shorten).rowcount:  # each round reaches one more generation
         pass
 
 
 def _remove_targets(connection: Connection, token_ids: Sequence[str]) -> list[str]:
-    chosen = TARGETS.c.created_with.in_(token_ids)
+    chosen = TARGETS.c.created_with.in_(_inline(token_ids))
     names = connection.scalars(select(TARGETS.c.name).where(chosen)).all()
     connection.execute(delete(TARGETS).where(chosen))
     return [f"target {name}" for name in names]
+
+
+def _inline(token_ids: Sequence[str]) -> BindParameter[Sequence[str]]:
+    """Put the ids into the statement's text. A user can collect more expired tokens than a statement may have parameters."""
+    return bindparam(None, token_ids, expanding=True, literal_execute=True)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sized
+
 import pytest
-from sqlalchemy import Engine
+from sqlalchemy import Engine, event
 
 from orchestrator.adapters.db.notices import SqlOutbox
 from orchestrator.adapters.db.people import SqlPeople
@@ -64,3 +66,24 @@ def test_a_request_that_began_earlier_creates_nothing(engine: Engine, how: str) 
     for create in (people.add_target, lambda: people.ada.add_token(None, "late", 9), lambda: people.ada.add("eve", UserRole.ADMIN, (), 9)):
         with pytest.raises(Forbidden, match="during this request"):
             create()
+
+
+def test_a_request_that_began_earlier_cannot_undo_a_demotion(engine: Engine) -> None:
+    people = People(engine)
+    people.users.change("ada", UserRole.VIEWER, None)
+    with pytest.raises(Forbidden, match="during this request"):
+        people.ada.change("ada", UserRole.ADMIN, None)
+
+
+def test_more_tokens_than_a_statement_has_parameters_still_end(engine: Engine) -> None:
+    people = People(engine)
+    for _ in range(30):
+        people.ada.add_token(None, "brief", 1e-9)
+
+    @event.listens_for(engine, "before_cursor_execute", named=True)
+    def limit_parameters(parameters: Sized, **_: object) -> None:
+        assert len(parameters) < 30  # SQLite allows 32,766 by default, and PostgreSQL 65,535
+
+    people.users.change("ada", UserRole.VIEWER, None)
+    people.users.revoke(people.token.id)
+    assert people.users.tokens() == []
