@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 if TYPE_CHECKING:
     from keepstep.client.answers import FieldProblem, Job, Problem
 
-HOW_TO_START = "start one with `keepstep up`, or set KEEPSTEP_SERVER and KEEPSTEP_TOKEN to use another"
+HOW_TO_START = "start one with `keepstep up`, or use another with `keepstep login URL`, or with KEEPSTEP_SERVER and KEEPSTEP_TOKEN"
 
 
 class ClientError(Exception):

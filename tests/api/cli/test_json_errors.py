@@ -45,7 +45,7 @@ def test_no_server(tmp_path: Path) -> None:
         done = keepstep(*command, "--json", "--state-dir", str(tmp_path))
         assert (done.returncode, json.loads(done.stderr)["status"]) == (2, 503)
         stderr = keepstep(*command, "--state-dir", str(tmp_path)).stderr
-        how = "start one with `keepstep up`, or set KEEPSTEP_SERVER and KEEPSTEP_TOKEN to use another"
+        how = "start one with `keepstep up`, or use another with `keepstep login URL`, or with KEEPSTEP_SERVER and KEEPSTEP_TOKEN"
         assert stderr == f"error: no server runs on the state folder {tmp_path}; {how}\n"
 
 
