@@ -96,6 +96,7 @@ PROMISES = {
     ],
     "The server, from people whose rights have ended": [
         "api/people/test_ending_rights.py::test_rights_end_together",
+        "api/people/test_ending_rights.py::test_a_body_that_ends_after_the_rights_changes_nothing",
         "api/people/test_users.py::test_a_token_ends_with_its_sessions_links_and_tokens",
     ],
     "An operator's suspension, from the job's owner": [

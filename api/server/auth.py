@@ -4,7 +4,7 @@ Invariants
 - Every path needs a token or a session, even an unknown path, except OPEN paths and ASSETS. No URL may carry a token.
 - A cookie permits changes only from our own pages.
 - A change begins only after the audit log has its entry.
-- A stream ends within seconds after its user has lost a right.
+- A stream ends within seconds after its user has lost a right. A change needs its rights until its body has arrived.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ class Authentication:
             await found(scope, receive, send)
         else:
             with connections.trusted(scope, found.is_admin), _while_entitled(request, found):
-                await self._app(scope, receive, send)
+                await self._app(scope, _rechecking(request, found, receive), send)
 
     def _count_refusal(self, scope: Scope, action: str) -> None:
         """Count an audited request if it was refused, or if its client left before the answer."""
@@ -165,6 +165,19 @@ async def _audited(request: Request, principal: Principal, needs: permissions.Ne
         await send(message)
 
     return with_outcome
+
+
+def _rechecking(request: Request, principal: Principal, receive: Receive) -> Receive:
+    """Return a ``receive`` that identifies the user again at the end of the body. A client can delay that end for days."""
+
+    async def receive_and_check() -> Message:
+        message = await receive()
+        is_last = message["type"] == "http.request" and not message.get("more_body")
+        if is_last and await _identify(request) != principal:
+            raise Forbidden("your rights changed or ended during this request; send it again, or ask an admin")
+        return message
+
+    return receive if request.method in READS else receive_and_check
 
 
 @contextmanager

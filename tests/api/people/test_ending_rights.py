@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import runpy
+from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
@@ -58,3 +59,21 @@ def test_rights_end_together(team: Team, how: str) -> None:
     late = team.browser()
     late.get(link)
     assert [browser.get("/api/v1/me").status_code for browser in (session, late)] == [401, 401]
+
+
+@pytest.mark.parametrize("how", ["remove", "demote"])
+def test_a_body_that_ends_after_the_rights_changes_nothing(team: Team, how: str) -> None:
+    ada, admin = team.add("ada", "admin"), team.server.http
+
+    def slow_body() -> Iterator[bytes]:
+        yield b"{"
+        while not team.audit(user="ada"):  # until the server has accepted her token
+            pass
+        if how == "remove":
+            admin.delete("/api/v1/users/ada").raise_for_status()
+        else:
+            admin.post("/api/v1/users/ada", json={"role": "submitter"}).raise_for_status()
+        yield b'"name": "late", "framework": "plain", "command": ["true"]}'
+
+    answer = ada.post("/jobs", content=slow_body(), headers={"Content-Type": "application/json"})
+    assert (answer.status_code, admin.get("/api/v1/jobs").json()["items"]) == (403, []), answer.text
