@@ -42,6 +42,7 @@ PROMISES = {
         "api/people/test_job_rights.py::test_a_hard_link_gives_no_rights",
         "api/people/test_job_rights.py::test_a_foreign_folder_does_not_become_the_jobs_by_its_name",
         "api/people/test_job_rights.py::test_only_an_admin_chooses_a_root_of_storage",
+        "api/people/test_projects_apart.py::test_a_link_cannot_hide_a_foreign_jobs_id_in_the_storage",
         "api/server/test_hostile_folders.py::test_a_checkpoint_leads_nowhere_else",
         "workers/checkpoint/test_confinement.py::test_a_mount_is_neither_read_nor_written_nor_emptied",
     ],

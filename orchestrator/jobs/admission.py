@@ -20,7 +20,8 @@ from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.principal import Principal
 from workers.checkpoint.storage import local_path
 
-PLAIN_URL = re.compile(r"(s3a?|gc?s|az|abfss?|hf)://[^?#]*")  # other protocols of fsspec can wrap a local path
+# Other protocols of fsspec can wrap a local path. Its drivers skip a second scheme, so that would hide the bucket from our checks.
+PLAIN_URL = re.compile(r"(s3a?|gc?s|az|abfss?|hf)://(?!.*://)[^?#]*")
 WEB = ("http://", "https://")  # only for inputs, which the nodes fetch. The server must not: it could be sent to its own network
 
 
@@ -38,6 +39,8 @@ def admit(spec: JobSpec, projects: Mapping[str, Project], queries: JobQueries, c
             elif field == "checkpoint.storage" and not _in_paths(url, project):
                 remedy = f"leave it out, or ask an admin to run `keepstep project set {project.name} --path {url}`"
                 problems.append(FieldError(field, f"only an admin chooses where jobs are stored; {remedy}"))
+            elif field == "checkpoint.storage" and _names_foreign_job(url, project, queries):
+                problems.append(FieldError(field, f"{url} contains a job id that is not of project {project.name}; choose another path"))
     if problems:
         raise InvalidSpec(*problems)
     return spec.model_copy(update={"project": project.name})
@@ -100,6 +103,12 @@ def _out_of_bounds(url: str, project: Project, closed: Sequence[str], foreign: S
     if project.paths or any(_overlaps(place, _canonical(other)) for other in foreign):
         return f"{url} is not among the paths of project {project.name}; an admin can add it with `keepstep project set --path`"
     return None
+
+
+def _names_foreign_job(url: str, project: Project, queries: JobQueries) -> bool:
+    """Check the path as written: the server takes the rights of the first job in it, and a link can become a folder later."""
+    jobs = (queries.job(name) for name in url.split("/") if JOB_ID.fullmatch(name))
+    return any(job is None or job.project != project.name for job in jobs)
 
 
 def _in_paths(url: str, project: Project) -> bool:

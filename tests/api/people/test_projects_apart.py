@@ -180,3 +180,22 @@ def test_a_key_does_not_show_a_job_of_a_project_that_its_user_has_left(team: Tea
     assert ann.post("/jobs", **request).status_code == 403
     assert eve.post(f"/jobs/{job}/cancel").status_code == 404
     assert [entry["user"] for entry in team.audit(target=job, action="JobCancel")] == ["eve"]
+
+
+def test_a_link_cannot_hide_a_foreign_jobs_id_in_the_storage(
+    team: Team, eve: httpx.Client, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    own = tmp_path_factory.mktemp("own")
+    team.server.http.post("/api/v1/projects/evil", json={"paths": [str(own)]}).raise_for_status()
+    link = own / team.server.submit()["id"]
+    link.symlink_to(own)
+    assert refused(submit(team, eve, checkpoint={"storage": str(link)})) == ["checkpoint.storage"]
+    assert submit(team, eve, checkpoint={"storage": str(link.rename(own / "runs"))}).status_code == 201
+
+
+def test_a_second_scheme_does_not_hide_the_bucket_of_another_project(team: Team, ann: httpx.Client, eve: httpx.Client) -> None:
+    team.server.http.post("/api/v1/projects/vision", json={"paths": ["s3://bucket/vision"]}).raise_for_status()
+    own_login = {"AWS_REGION": "us-east-1"}  # so the server does not ask the bucket
+    assert submit(team, ann, inputs={"x": "s3://bucket/vision/12:00"}, env=own_login).status_code == 201
+    for url in ("s3://s3://bucket/vision", "s3://s3a://bucket/vision"):
+        assert refused(submit(team, eve, inputs={"x": url}, env=own_login)) == ["inputs.x"]
