@@ -35,7 +35,7 @@ class Version:
     written_ns: int  # decides between nodes in one generation, as on a shared disk
     data: Annotated[str, Field(pattern="^[0-9a-f]{32}$")] | None = None  # name of its object
     bytes: Annotated[int, Field(ge=0, lt=2**53)] = 0
-    xxh3: str = ""
+    xxh3: Annotated[str, Field(pattern="^([0-9a-f]{16})?$")] = ""
     mode: int = 0
     link: str | None = None
     whole: bool = True  # False: its writer may have been killed half-way
