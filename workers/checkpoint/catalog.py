@@ -54,6 +54,7 @@ from workers.contract.messages import CheckpointRecord
 from workers.system.memory_budget import ListTooLarge
 
 MOST_SCANNED = 30_000  # checkpoints of one job
+REMOVING = "removing"  # file in the folder of a checkpoint that retention has begun to delete
 
 
 class NoRoom(StateError):
@@ -277,6 +278,12 @@ def remove(url: str) -> bool:
     folder = open_folder(url)
     if folder.size(PINNED) is not None:
         return False
+    # This and ``pin`` each write their file and then look for the other's, so at most one of them succeeds.
+    with suppress(OSError, StateError):  # a full disk must not prevent the removal, and takes no pin either
+        folder.write(REMOVING, [], make_folder=False)
+    if folder.size(PINNED) is not None:
+        folder.remove(REMOVING)
+        return False
     folder.remove(MANIFEST)
     folder.remove_all()
     if folder.exists():
@@ -289,8 +296,12 @@ def pin(url: str) -> bool:
     folder = open_folder(url)
     if folder.size(MANIFEST) is None:
         return False
+    was_pinned = folder.size(PINNED) is not None
     with suppress(FileNotFoundError):
         folder.write(PINNED, [], make_folder=False)
+    if not was_pinned and folder.size(REMOVING) is not None:
+        folder.remove(PINNED)
+        return False
     if folder.size(MANIFEST) is None:  # retention was deleting it at the same time
         folder.remove_all()
         return False

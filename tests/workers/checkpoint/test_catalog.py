@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from keepstep.snapshot.format import FOLDER, MANIFEST, NodeShare, folder_name
 from tests.workers.make import rank, spec, status
+from workers.checkpoint import catalog
 from workers.checkpoint.owner import OWNER, Fenced, FolderOwner, claim, read_owner
+from workers.checkpoint.storage import LocalFolder
 from workers.checkpoint.writer import commit
 from workers.contract.agent_messages import AgentStatus, CheckpointFound
 from workers.contract.group_spec import GroupSpec
@@ -163,3 +166,20 @@ def test_foreign_folders_are_left_alone(given: GroupSpec) -> None:
     write(given, 10)
     assert short(found_in(given)) == [(10, True)]
     assert foreign.exists()
+
+
+@pytest.mark.parametrize(("before", "is_pinned"), [("write", True), ("remove", False), ("remove_all", False)])
+def test_a_pin_during_pruning_holds_or_is_refused(given: GroupSpec, monkeypatch: pytest.MonkeyPatch, before: str, is_pinned: bool) -> None:
+    url = write(given, 10).url
+    method = getattr(LocalFolder, before)
+    answers = []
+
+    def pin_first(*args: Any, **options: Any) -> Any:
+        monkeypatch.setattr(LocalFolder, before, method)
+        answers.append(catalog.pin(url))
+        return method(*args, **options)
+
+    monkeypatch.setattr(LocalFolder, before, pin_first)
+    assert catalog.remove(url) != is_pinned
+    assert answers == [is_pinned]
+    assert Path(url, MANIFEST).exists() == is_pinned
