@@ -23,7 +23,6 @@ from fastapi.routing import APIRoute
 from api.server.pagination import Page
 from orchestrator.errors import Unavailable
 from orchestrator.principal import Principal
-from workers.checkpoint.storage import is_driver_error
 
 PAGE = 50  # default length of a list
 THREADS = 4  # per pool; more would compete with the event loop for the interpreter lock
@@ -93,12 +92,7 @@ class Threads:
 
     def _run(self, call: Callable[[], T]) -> T:
         """Run ``call``. As a method, this keeps the pool alive while a call hangs. Otherwise the next request would create new threads."""
-        try:
-            return call()
-        except Exception as error:
-            if is_driver_error(error):
-                raise Unavailable(f"storage: {error}") from error
-            raise
+        return call()
 
 
 class Route(APIRoute):

@@ -14,7 +14,6 @@ import os
 import re
 import shutil
 import stat
-import traceback
 import uuid
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -79,12 +78,6 @@ def unusable(url: str) -> str | None:
     except ImportError as error:
         return f"{error}, on the server and on every node (for s3://, install keepstep[s3])"
     return None
-
-
-def is_driver_error(error: Exception) -> bool:
-    """Return whether ``error`` came out of a call of fsspec. Its drivers have no common type for an outage or a missing login."""
-    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__))
-    return any(name.startswith("fsspec.") for name in modules)
 
 
 @dataclass(frozen=True)
