@@ -89,9 +89,3 @@ def test_the_servers_capabilities_suffice_for_the_files_of_a_unix_user(name: str
     capabilities = ",".join(["-all", *line.lower().replace("cap_", "+").split()])
     subprocess.check_call(["setpriv", "--no-new-privs", f"--bounding-set={capabilities}", sys.executable, "-c", READS_AND_DELETES, job])
     assert not job.exists()
-
-
-@pytest.mark.parametrize("name", ["keepstep-head", "keepstep-worker"])
-def test_no_job_can_write_above_the_caches_of_others(name: str) -> None:
-    """Cargo runs the programs that a .cargo/config.toml above a build names."""
-    assert "\nCacheDirectory=keepstep\nEnvironment=KEEPSTEP_NODE_CACHE=%C/keepstep/node\n" in (FOLDER / f"{name}.service").read_text()

@@ -96,7 +96,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     if user.uid is None:
         account = find_user(user.name)
     else:
-        home = _beside_cache(f"-home.{user.uid}") or Path(f"/var/tmp/keepstep-home.{user.uid}")
+        home = _beside_cache(f"-home.{user.uid}")
         account = make_account(user.name, user.uid, home)
         _hold_folder(home, account)  # even a coordinator or a refused agent runs the programs that the logins there name
     key = derive_key(read_token(), mark or spec.key)
@@ -167,18 +167,18 @@ def _require_access(folder: Path, remedy: str) -> None:
         raise CannotSwitch(f"that user cannot read {folder}; ask an admin to {remedy}") from None
 
 
-def _beside_cache(suffix: str) -> Path | None:
-    """Return a place beside the cache that the node has chosen. None if it has chosen none, or other users cannot get there."""
-    if not os.environ.get(cache.ROOT):
-        return None
-    folder = Path(f"{Path(os.environ[cache.ROOT]).absolute()}{suffix}")
-    return folder if all(above.is_dir() and above.stat().st_mode & 0o001 for above in folder.parents) else None
+def _beside_cache(suffix: str) -> Path:
+    """Return a place beside root's cache, or beside its default if other users cannot get there."""
+    root = Path(os.environ.get(cache.ROOT) or cache.default_root()).absolute()
+    if not all(above.is_dir() and above.stat().st_mode & 0o001 for above in root.parents):
+        root = cache.default_root()
+    return Path(f"{root}{suffix}")
 
 
 def _prepare_local_folders(account: pwd.struct_passwd, home: Path | None, spec: GroupSpec) -> None:
     """Choose the user's cache. Create its folders where it cannot, or where another user could come first."""
     own_cache = _beside_cache(f".{account.pw_uid}")
-    os.environ[cache.ROOT] = str(own_cache or "")
+    os.environ[cache.ROOT] = str(own_cache)
     for folder in filter(None, (own_cache, home)):
         if not folder.parent.stat().st_mode & 0o002:
             hand_over(folder, account)
@@ -190,4 +190,4 @@ def _prepare_local_folders(account: pwd.struct_passwd, home: Path | None, spec: 
     for root in roots:
         _hold_folder(of_user(root, account.pw_uid), account)
     with contextlib.suppress(OSError):  # most jobs can do without, and the others report it
-        claim_folder(own_cache or cache.default_root(account.pw_uid), account.pw_uid, account.pw_gid)
+        claim_folder(own_cache, account.pw_uid, account.pw_gid)

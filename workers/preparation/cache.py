@@ -65,7 +65,7 @@ class NodeCache:
         text = os.environ.get(LIMIT) or str(DEFAULT_GB)
         with contextlib.suppress(ValueError):
             if 0 <= float(text) < math.inf:
-                return cls(Path(os.environ.get(ROOT) or default_root(os.geteuid())).absolute(), float(text) * 2**30)
+                return cls(Path(os.environ.get(ROOT) or default_root()).absolute(), float(text) * 2**30)
         raise ValueError(f"{LIMIT} on the node must be a number of GiB, not {text!r}")
 
     def use(self, name: str, make: Callable[[Path], None], waiting: Callable[[], None]) -> Entry:
@@ -183,8 +183,10 @@ class NodeCache:
         return 0.0
 
 
-def default_root(uid: int) -> Path:
-    return Path(f"/var/tmp/keepstep-{uid}")
+def default_root() -> Path:
+    """Avoid /var/tmp if possible. Any user can write there, and build tools such as Cargo take settings from all folders above."""
+    parent = "/var/cache" if os.geteuid() == 0 and os.access("/var/cache", os.W_OK) else "/var/tmp"
+    return Path(parent, f"keepstep-{os.geteuid()}")
 
 
 def set_writable(folder: Path, writable: bool) -> None:

@@ -76,7 +76,7 @@ def _recent_or_new(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, inter
 
     def make(folder: Path) -> None:
         preparation.begin("choosing the versions of its packages")
-        with tempfile.TemporaryDirectory(dir=preparation.tmp) as scratch:
+        with tempfile.TemporaryDirectory(dir=folder) as scratch:  # not below /tmp: see cache.default_root
             (folder / lock.NAME).write_text(_resolve(preparation, uv, runtime, interpreter, earlier, Path(scratch).resolve()).text)
 
     name = f"lock-{hashlib.sha256(repr((asked, given)).encode()).hexdigest()[:32]}"

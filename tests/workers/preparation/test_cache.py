@@ -97,6 +97,13 @@ def test_each_user_has_a_cache_outside_of_the_home_folder(cache: NodeCache, monk
         use(cache, "a")
 
 
+@needs_root
+def test_no_job_can_write_above_the_builds_of_root(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Cargo runs the programs that a .cargo/config.toml above a build names."""
+    monkeypatch.delenv("KEEPSTEP_NODE_CACHE", raising=False)
+    assert not any(above.stat().st_mode & 0o002 for above in NodeCache.of_this_node().root.parents)
+
+
 def test_a_wrong_limit_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEEPSTEP_NODE_CACHE_GB", "lots")
     with pytest.raises(ValueError, match="KEEPSTEP_NODE_CACHE_GB on the node must be a number of GiB, not 'lots'"):
