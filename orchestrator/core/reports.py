@@ -16,6 +16,7 @@ from orchestrator.core.pace import Behind
 from orchestrator.core.scheduling.turns import next_turn
 from orchestrator.core.states import AttemptState, JobState
 from workers.contract.messages import TERM_NUMBERS, Failure, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, Outcome
+from workers.policy.group import KEPT_INCIDENTS
 from workers.policy.incidents import recovered, resumed, resumed_by_script
 
 T = TypeVar("T")
@@ -141,9 +142,9 @@ def merged(old: tuple[Failure, ...], new: tuple[Failure, ...], since: float) -> 
 
 
 def known_open(old: tuple[Incident, ...], new: tuple[Incident, ...]) -> tuple[Incident, ...]:
-    """Merge incidents, where ``new`` replaces ``old``, and return the open ones."""
+    """Merge incidents, where ``new`` replaces ``old``, and return the newest open ones. Every pass reads these with the job's row."""
     known = {i.key: i for i in (*old, *new)}
-    return tuple(i for i in known.values() if i.recovered_at is None)
+    return tuple(i for i in known.values() if i.recovered_at is None)[-KEPT_INCIDENTS:]
 
 
 def _close(d: JobDecision, report: GroupReport, recovered_at: float) -> None:

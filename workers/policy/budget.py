@@ -5,6 +5,7 @@ Every failure is recorded exactly once, whatever follows from it.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Protocol
@@ -21,6 +22,7 @@ DISK_FULL_BUDGET = 3
 BACK_OFF_S = 1.0  # delay after the first repeated failure; doubles with each further one
 BACK_OFF_LONGEST_S = 60.0
 QUICK_S = 30.0  # without reported steps, an equal failure within this time counts as no progress
+LONGEST_SIGNATURE = 64  # characters; a job's row may hold thousands, and ranks choose their text
 
 # Other user errors end a job as ``UserError``.
 USER_REASONS = {Cause.INCOMPLETE: Reason.INCOMPLETE, Cause.NON_FINITE: Reason.NON_FINITE}
@@ -68,7 +70,8 @@ def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, tuple[Rea
     """Record the failure and delay the next start if failures repeat. Return also (reason, explanation) if the job must not restart."""
     price, spec = TABLE[verdict.kind], group.spec
     step = group.best_step if group.reports_steps else group.counted_step or None
-    failure = Failure(now, verdict.kind, verdict.cause.value, verdict.signature, step, is_drill=verdict.drill is not None)
+    signature = _shorten_signature(verdict.signature)
+    failure = Failure(now, verdict.kind, verdict.cause.value, signature, step, is_drill=verdict.drill is not None)
     failures = (*(f for f in group.failures if now - f.at <= spec.restart.window_s), failure)
     same = _count_same(failures)
     group = replace(group, failures=failures, not_before=now + back_off(same if group.reports_steps else _count_quick(failures, verdict)))
@@ -88,6 +91,12 @@ def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, tuple[Rea
 def back_off(same: int) -> float:
     """Return the delay of the next start in seconds, after ``same`` equal failures in a row without a new step."""
     return 0.0 if same < 2 else min(BACK_OFF_S * 2.0 ** (same - 2), BACK_OFF_LONGEST_S)
+
+
+def _shorten_signature(signature: str) -> str:
+    if len(signature) <= LONGEST_SIGNATURE:
+        return signature
+    return hashlib.sha256(signature.encode(errors="backslashreplace")).hexdigest()
 
 
 def _count_quick(failures: tuple[Failure, ...], newest: Verdict) -> int:

@@ -25,6 +25,7 @@ from workers.contract.messages import (
     RankReport,
     RankState,
 )
+from workers.policy.group import KEPT_INCIDENTS
 
 
 class TrainingJob:
@@ -126,3 +127,11 @@ def test_counted_steps_outlive_a_lost_attempt(loaded: int | None, counted: int, 
     assert group_spec(training.job, training.attempt, ROOTS).prior_counted_step == 40
     (closed,) = training.report(attempt=2, counted_step=counted, resumed_step=loaded, started_at=NOW + 9).incidents
     assert (closed.last_step, (closed.lost_steps, closed.recovery_seconds)) == (40, figures)
+
+
+def test_a_crash_loop_saves_every_incident_but_does_not_grow_the_job() -> None:
+    training = TrainingJob()
+    incidents = tuple(incident(generation) for generation in range(2, 2 * KEPT_INCIDENTS))
+    for one in incidents:
+        assert training.report(GroupPhase.RECOVERING, generation=one.generation, incidents=(one,)).incidents == (one,)
+    assert training.job.open_incidents == incidents[-KEPT_INCIDENTS:]

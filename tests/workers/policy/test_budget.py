@@ -208,3 +208,12 @@ def test_only_real_failures_shorten_the_checkpoint_interval(drill: str | None, f
     before = group(Stage.TRAINING, given=given, checkpoints=(saved,))
     after, _ = charge(before, NOW, replace(verdict(INFRASTRUCTURE), drill=drill))
     assert interval(after, NOW) == pytest.approx(factor * interval(before, NOW))
+
+
+@pytest.mark.parametrize(("second_end", "stops"), [("a", True), ("b", False)])
+def test_long_signatures_take_little_room_and_stay_distinct(second_end: str, stops: bool) -> None:
+    start = "x" * 20_000
+    charged, _ = charge(training(**LARGE), NOW, verdict(USER, start + "a"))
+    charged, stop_reason = charge(charged, NOW, verdict(USER, start + second_end))
+    assert (stop_reason is not None) == stops
+    assert len(repr(charged.failures)) < 1000
