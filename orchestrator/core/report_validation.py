@@ -16,8 +16,9 @@ from typing import Any, TypeVar
 from keepstep.protocol.notes import NOTE_REASONS
 from keepstep.protocol.sanitizing import sanitize
 from keepstep.reasons import EventReason, Reason
+from orchestrator.core.lost_attempts import REQUEUED
 from orchestrator.core.model import Attempt, GroupView, Job, Presence
-from workers.contract.messages import CheckpointRecord, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, RankReport
+from workers.contract.messages import CheckpointRecord, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, Outcome, RankReport
 from workers.policy.causes import Cause
 
 T = TypeVar("T")
@@ -88,7 +89,7 @@ class _ReportValidator:
             return refuse_report(view, str(error))
         if (report.job_id, report.attempt) != (self._job.id, self._attempt.number):
             return refuse_report(view, "it names another job or attempt")
-        if report.outcome is not None and report.reason not in OUTCOME_REASONS:
+        if report.outcome is not None and not _is_allowed_reason(report.reason, report.outcome):
             self._problems.append("its outcome has a reason that only the server may give")
             report = replace(report, reason=Reason.USER_ERROR)  # the group has ended in any case
         report = self._drop_invalid_parts(report)
@@ -169,6 +170,11 @@ class _ReportValidator:
     def _is_own_checkpoint(self, record: CheckpointRecord) -> bool:
         path = record.url[len(self._folder) :]
         return record.job_id == self._job.id and record.url.startswith(self._folder) and re.fullmatch(_CHECKPOINT_PATH, path) is not None
+
+
+def _is_allowed_reason(reason: str, outcome: Outcome) -> bool:
+    """Ranks can choose the reason of a final outcome, with a file in the job's folder."""
+    return reason in OUTCOME_REASONS and (outcome is Outcome.STOPPED or reason not in REQUEUED)
 
 
 def _skip_saved(records: object, field: str, saved: float | None) -> object:

@@ -11,9 +11,10 @@ from pydantic import TypeAdapter, ValidationError
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.owner import FolderOwner, check
 from workers.checkpoint.storage import open_folder, read_small
-from workers.contract.messages import RunEnded
+from workers.contract.messages import Outcome, RunEnded
 
 NAME = "outcome.json"
+FINAL_OUTCOMES = (Outcome.SUCCEEDED, Outcome.FAILED)  # with any other, a forged file could end attempt after attempt
 _RUN_ENDED = TypeAdapter(RunEnded)
 _LATEST = 1e11  # Unix seconds that still make a date
 
@@ -33,4 +34,4 @@ def read_outcome(storage_url: str, job_id: str) -> RunEnded | None:
         ended = _RUN_ENDED.validate_json(read_small(folder, NAME))
     except (ValidationError, StateError):
         return None
-    return ended if ended.job_id == job_id and 0 <= (ended.at or 0) < _LATEST else None
+    return ended if ended.job_id == job_id and ended.outcome in FINAL_OUTCOMES and 0 <= (ended.at or 0) < _LATEST else None

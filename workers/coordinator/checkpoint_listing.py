@@ -13,12 +13,12 @@ from keepstep.reasons import Reason
 from keepstep.snapshot.format import age_key, parse_name
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.catalog import CheckpointRef, catalog, ever_committed, generation_in_storage, imported, sweep
-from workers.checkpoint.outcome import read_outcome, write_outcome
+from workers.checkpoint.outcome import FINAL_OUTCOMES, read_outcome, write_outcome
 from workers.checkpoint.owner import Fenced, FolderOwner, claim
 from workers.checkpoint.refusal import explain_refusal
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import Origin, Outcome, RunEnded
+from workers.contract.messages import Origin, RunEnded
 from workers.policy.accounting import timesheet
 from workers.policy.group import Group, Stage
 from workers.system.background import in_thread
@@ -69,7 +69,7 @@ class Listing:
     async def leave_outcome(self) -> None:
         """Store the outcome, in case the cluster is lost before the server learns it. Only logs errors."""
         group = self.group()
-        if group.outcome not in (Outcome.SUCCEEDED, Outcome.FAILED):
+        if group.outcome not in FINAL_OUTCOMES:
             return
         spec, sheet = self.spec, timesheet(group, group.books.until)
         ended = RunEnded(

@@ -175,6 +175,12 @@ def test_the_text_of_an_outcome_stays_the_jobs(hostile: HostileJob, outcome: Out
     assert {event.source for event in hostile.events(FORGED)} == {"attempt-1"}
 
 
+def test_a_job_that_has_failed_cannot_claim_a_preemption(hostile: HostileJob) -> None:
+    hostile.report(outcome=Outcome.FAILED, reason="Preempted")
+    assert (hostile.job.state, hostile.job.reason) == (JobState.FAILED, "UserError")
+    assert hostile.store._rows(select(AUDIT)) == []
+
+
 def test_a_notice_quotes_little_of_a_job_and_says_so(hostile: HostileJob) -> None:
     hostile.report_events("CurveJumped", '".\n' + FORGED * 6000, count=3)
     (notice,) = hostile.store._rows(select(NOTICES))

@@ -16,3 +16,9 @@ def test_its_time_must_be_a_date(tmp_path: Path, at: float | None, valid: bool) 
     ended = RunEnded("job-a", 1, 0, Outcome.SUCCEEDED, Reason.COMPLETED, "", at)
     write_outcome(str(tmp_path), ended)
     assert read_outcome(str(tmp_path), "job-a") == (ended if valid else None)
+
+
+@pytest.mark.parametrize("outcome", [Outcome.STOPPED, Outcome.LOST])
+def test_it_cannot_ask_for_another_attempt(tmp_path: Path, outcome: Outcome) -> None:
+    write_outcome(str(tmp_path), RunEnded("job-a", 1, 0, outcome, Reason.PREEMPTED, "", None))
+    assert read_outcome(str(tmp_path), "job-a") is None
