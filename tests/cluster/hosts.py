@@ -27,7 +27,7 @@ NEEDS_HOSTS = pytest.mark.skipif(
 )
 NETWORK = "10.77.0"
 BOOT_S = 60
-# At the first boot, this disables the services that this machine has.
+# At the first boot, this disables the services that this machine has, and those that would change the kernel that all machines share.
 BOOT = """
 echo $$ > "$CGROUP/cgroup.procs"
 exec ip netns exec "$NETWORK" unshare --pid --fork --kill-child --mount --uts --ipc --cgroup sh -ec '
@@ -44,6 +44,7 @@ exec ip netns exec "$NETWORK" unshare --pid --fork --kill-child --mount --uts --
   mount --bind "$SHARED" srv
   if [ $first ]; then
     rm -rf etc/systemd/system/*.wants lib/systemd/system/multi-user.target.wants/*
+    for unit in sysctl binfmt modules-load; do ln -sf /dev/null etc/systemd/system/systemd-$unit.service; done
   fi
   echo "$NAME" > etc/hostname
   echo "$NAMES" > etc/hosts
