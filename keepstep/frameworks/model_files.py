@@ -22,8 +22,9 @@ GONE = (
     "Keep such files on a shared file system, and keep a job until its retry has started"
 )
 OUT_OF_REACH = (
-    "The checkpoint names the model {path}, but KeepStep copies files only from the folder of the job in start_from.job. "
-    "If it is the best model, this job cannot export it. Start from that job, or put the file where your script would have written it"
+    "The checkpoint names the model {path}, but KeepStep copies files only from the folder of the job in start_from.job, "
+    "and only within a project. If it is the best model, this job cannot export it. "
+    "Start from that job, or put the file where your script would have written it"
 )
 
 
@@ -39,7 +40,7 @@ class SourceFolders:
 
     @property
     def is_imported(self) -> bool:
-        """Whether the state comes from ``start_from.path``."""
+        """Whether the state comes from ``start_from.path``, or from a job of another project."""
         return self.folders == []
 
     def allows(self, path: str) -> bool:
@@ -86,7 +87,7 @@ class Move:
         """Copy the files and folders with "best" in their name. Many scripts write one, and keep only its score in their state."""
         for old, _ in self._folders:
             if not SOURCES.allows(old):
-                print(f"keepstep: This job gets no best model from {old!r}. That needs a retry or start_from.job", flush=True)
+                print(f"keepstep: This job gets no best model from {old!r}. That needs start_from.job in the same project", flush=True)
                 continue
             for path in _named_best(old):
                 try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Sequence
+from dataclasses import replace
 
 from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
@@ -60,12 +61,15 @@ class Origins:
         newest = next((checkpoint for checkpoint in self._newest(parent) if checkpoint.problem is None), None)
         return newest.step if newest is not None and _ruined(parent, newest) else None
 
-    def named(self, wanted: StartFrom, project: str | None) -> Origin:
+    def named(self, wanted: StartFrom, project: str) -> Origin:
         """Return the checkpoint that ``start_from`` of a job in ``project`` refers to. Raises InvalidSpec."""
         source = self._queries.job(wanted.job or "", project)
         if source is None:
             raise _refusal("job", explain_unknown_job(wanted.job or "", project))
-        source = self._queries.results_of(source)
+        origin = self._choose_checkpoint(self._queries.results_of(source), wanted)
+        return replace(origin, is_of_other_project=source.project != project)
+
+    def _choose_checkpoint(self, source: Job, wanted: StartFrom) -> Origin:
         self._inventory.refresh(source)
         if wanted.step is not None:
             known = self._queries.checkpoint(source.id, wanted.step)

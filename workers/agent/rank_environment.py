@@ -133,7 +133,7 @@ def _source_folders(spec: GroupSpec, step: int) -> list[str] | None:
     origin = spec.origin
     if origin is None or step > origin.step:
         return None
-    if not origin.job_id:
+    if not origin.job_id or origin.is_of_other_project:
         return []
     if os.path.basename(spec.parent_url or "") == origin.job_id:
         return None

@@ -152,6 +152,7 @@ class Origin:
     job_id: str
     url: str
     step: int
+    is_of_other_project: bool = False  # then it gets no more trust than a path
 
     @property
     def source(self) -> str:

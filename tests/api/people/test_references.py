@@ -252,6 +252,17 @@ def test_a_refusal_hides_jobs_of_other_projects(server: Running, team: Team, sou
     assert "a job in another project" in text
 
 
+def test_a_job_and_its_retry_know_that_their_checkpoint_is_of_another_project(server: Running, source: SourceJob) -> None:
+    end(server, source.id)
+    for project, expected in (("a", False), ("b", True)):
+        first = server.submit(project=project, start_from={"job": source.id})["id"]
+        end(server, first)
+        retry = server.http.post(f"/api/v1/jobs/{first}/retry", json={}).json()["id"]
+        for job in map(server.control.store.job, (first, retry)):
+            assert job is not None
+            assert job.origin == Origin(source.id, source.newest, 20, is_of_other_project=expected)
+
+
 def test_a_name_in_a_spec_means_a_job_of_its_project(server: Running, source: SourceJob) -> None:
     end(server, source.id)
     inputs = {"inputs": {"data": {"job": "base", "output": "model"}}}

@@ -65,6 +65,13 @@ def test_which_files_restored_state_may_name(origin_job: str, parent_url: str | 
     assert restore.source_folders == expected
 
 
+def test_the_state_of_another_project_counts_as_imported() -> None:
+    origin = Origin("job-a", "/jobs/job-a/checkpoints/step-30", 30, is_of_other_project=True)
+    restore = read_environment(of_rank(restore=RestoreOrder(Source.MEMORY, 30), origin=origin)).restore
+    assert restore is not None
+    assert restore.source_folders == []
+
+
 def test_pytorch_gets_what_torchrun_gives() -> None:
     env = of_rank()
     assert {name: env.get(name) for name in TORCHRUN} == TORCHRUN
