@@ -76,7 +76,7 @@ class Attributes:
         for name, owner in owners.items():
             for key, each, managed in _holders(name, owner):
                 self._owners[key] = Fields(each, watcher, 0, weights=False, skipped=_skipped(each) | managed)
-                self._owners[key].locked = _keras_paths(each)
+                self._owners[key].locked = _keras_paths(each) | _trainer_constants(each)
         self._files = {path for name in owners.keys() & self._owners.keys() for path in _constant_files(self._owners[name])}
         stateful = {name: owner for name, owner in owners.items() if has_state_dict(owner)}
         self._with_state = {name for name, owner in stateful.items() if package_of(type(owner).state_dict) not in TRAINERS}
@@ -234,6 +234,12 @@ def _keras_paths(owner: Any) -> frozenset[str]:
     """Return the attributes that may tell one of Keras's callbacks where to write or delete. Of its strings, it changes only ``mode``."""
     names = assigned_by(KERAS, owner) - {"mode"}
     return frozenset(name for name in names if isinstance(vars(owner).get(name), str | os.PathLike))
+
+
+def _trainer_constants(owner: Any) -> frozenset[str]:
+    """Return the strings of the owner's base classes from a trainer's library. Lightning builds the paths of its files from some."""
+    bases = (base for base in type(owner).__mro__ if package_of(base) in TRAINERS)
+    return frozenset(name for base in bases for name, value in vars(base).items() if isinstance(value, str))
 
 
 def _constant_files(owner: Fields) -> Iterator[str]:
