@@ -118,6 +118,8 @@ PROMISES = {
         "keepstep/frameworks/test_attributes.py::test_a_checkpoint_cannot_build_an_object_that_runs_a_command",
         "keepstep/frameworks/test_foreign_state.py::test_an_imported_checkpoint_copies_no_file",
         "keepstep/frameworks/test_foreign_state.py::test_a_part_unpickles_code_only_from_the_state_of_its_own_job",
+        "keepstep/frameworks/test_foreign_state.py::test_a_spawned_worker_unpickles_no_code_from_an_imported_checkpoint",
+        "workers/agent/test_rank_environment.py::test_the_state_of_another_project_counts_as_imported",
     ],
     "Healthy nodes, from the failures of one project or user": [
         "orchestrator/store/test_nodes.py::test_only_independent_jobs_cordon_a_node",

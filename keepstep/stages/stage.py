@@ -127,7 +127,8 @@ class Stage:
         record = self.attach("settings", self.settings.state)
         if not (self.asked_step and move.is_same_job):  # such a script may build its parts differently for each step
             self.settings.load(record, not move.is_same_job, self.asked_step)
-        return self.settings.merge(parts)
+        with restrict_pickle(SOURCES.is_imported):  # schedulers load states from that record
+            return self.settings.merge(parts)
 
     def _refill(self, given: dict[str, Any], restored: dict[str, Any]) -> dict[str, Any]:
         """Put restored values into the lists and dicts that the script changes in place. Return the parts."""
@@ -223,7 +224,8 @@ class Stage:
     def reapply(self) -> None:
         """Restore a Keras job's state again, before its first step."""
         if isinstance(self._framework, Reapplies):
-            self._framework.reapply(self.parts)
+            with restrict_pickle(SOURCES.is_imported):
+                self._framework.reapply(self.parts)
             self.settings.merge(self.parts)
 
     def accept_changes(self) -> None:

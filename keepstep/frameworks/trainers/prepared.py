@@ -71,8 +71,8 @@ class PreparedPosition:
         if self._is_native:
             self._loader.base_dataloader.load_state_dict(state)
         else:
-            self._loaded, self._loader.iteration = state, state["epoch"]
             self._data.load_state_dict(state)
+            self._loaded, self._loader.iteration = state | self._data.import_mark(), state["epoch"]
 
 
 def _patch(kind: Any) -> Callable[[Any], Iterator[Any]]:

@@ -62,6 +62,7 @@ class DataPosition:
         self._seeker = Seeker()
         self._dataset: Any = None  # see ``lasting_dataset``
         self._began_with: Any = None  # its state before this epoch
+        self._is_imported = False  # the restored state, until the dataset has loaded it
         self._joined = 1  # batches of the loader in one batch of training
 
     def batches(self, source: Iterable[Any], loaders: Sequence[Any], epoch: int) -> Iterator[Any]:
@@ -87,11 +88,12 @@ class DataPosition:
 
     def _follow_dataset(self, dataset: Any) -> None:
         if dataset is not None and self._dataset is None and self._began_with is not None:  # after a restart
-            with restrict_pickle(SOURCES.is_imported):
+            with restrict_pickle(self._is_imported):
                 dataset.load_state_dict(deepcopy(self._began_with))
         else:
             self._began_with = None if dataset is None else dataset_state(dataset)
         self._dataset = dataset
+        self._is_imported = False
 
     def _read(self, source: Iterable[Any], loaders: Sequence[Any]) -> Iterator[tuple[int, Any]]:
         """Yield batches with their numbers, counted from 1."""
@@ -181,11 +183,16 @@ class DataPosition:
         taken = 0 if has_ended else self.taken
         stream = {"anchor": self._anchor(), "dataset": self._began_with if taken or self._dataset is None else dataset_state(self._dataset)}
         own = self._restored or self._generator_states()
-        return {"taken": taken, "marks": list(self._marks), "own": own, "checksum": self._checksum()} | stream
+        return {"taken": taken, "marks": list(self._marks), "own": own, "checksum": self._checksum()} | stream | self.import_mark()
+
+    def import_mark(self) -> dict[str, bool]:
+        """Return an addition to imported state that is saved again unused. A restart would otherwise trust it as the job's own."""
+        return {"imported": True} if self._is_imported else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.taken, self._marks, self._restored, self._expected = state["taken"], state["marks"], state["own"], state["checksum"]
-        self._seeker, self._dataset, self._began_with = Seeker(state.get("anchor")), None, state.get("dataset")
+        self._is_imported = SOURCES.is_imported or "imported" in state
+        self._seeker, self._dataset, self._began_with = Seeker(state.get("anchor"), self._is_imported), None, state.get("dataset")
 
 
 def _iterates_as(loader: Any, *names: str) -> bool:

@@ -17,7 +17,6 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from keepstep.frameworks.arrays import is_a
-from keepstep.frameworks.model_files import SOURCES
 from keepstep.frameworks.patching import replaced
 from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.position.draws import global_generators, has_drawn
@@ -53,8 +52,9 @@ def lasting_dataset(loader: Any) -> Any:
 class Seeker:
     """The anchors of one epoch."""
 
-    def __init__(self, anchor: Anchor | None = None) -> None:
+    def __init__(self, anchor: Anchor | None = None, is_imported: bool = False) -> None:
         self._anchors = [anchor] if anchor else []
+        self._is_imported = is_imported
 
     def advance(self, count: int) -> Anchor | None:
         """Return the last anchor with at most ``count`` batches before it, and forget the earlier ones."""
@@ -68,7 +68,7 @@ class Seeker:
         if anchor and kept and not loader.num_workers and starts_over(anchor[1][0]):
             anchor = None  # a function that remembers samples must not see the first ones twice
         if seeks and anchor and len(anchor[1]) == max(1, loader.num_workers):
-            if SOURCES.is_imported:  # a snapshot would make it our own, maybe before a worker has refused it
+            if self._is_imported:  # a snapshot would make it our own, maybe before a worker has refused it
                 self._anchors = []
             with torch.random.fork_rng(devices=[]):  # both iterators draw the same seed for their workers
                 head = list(islice(start(loader), kept)) if kept else []
@@ -81,7 +81,7 @@ class Seeker:
 
     def _started(self, loader: Any, start: Start, anchor: Anchor) -> Iterator[Any]:
         dataset = ExactStream(loader.dataset) if is_a(loader.dataset, STREAM) else loader.dataset
-        collate = _Reporting(dataset, loader.collate_fn, loader.batch_size)
+        collate = _Reporting(dataset, loader.collate_fn, loader.batch_size, self._is_imported)
         begin = partial(collate.begin, deepcopy(anchor[1]))
         if not loader.num_workers:
             begin(None, 0)
@@ -115,10 +115,10 @@ class _Report:
 class _Reporting:
     """A ``collate_fn`` that adds a report to each batch."""
 
-    def __init__(self, dataset: Any, collate: Callable[[Any], Any], batch_size: int | None) -> None:
+    def __init__(self, dataset: Any, collate: Callable[[Any], Any], batch_size: int | None, is_imported: bool) -> None:
         self._dataset, self._collate, self._batch_size = dataset, collate, batch_size
         self._worker = 0
-        self._is_imported = SOURCES.is_imported  # a spawned worker would not know
+        self._is_imported = is_imported
         self._generators: dict[str, Any] | None = None  # of a worker process, at its start
 
     def begin(self, states: list[Any], initialize: Callable[[int], None] | None, worker: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import io
 import json
 import os
 import pickle
@@ -18,11 +19,14 @@ from typing import Any
 import pytest
 import torch
 from torch.utils.data import IterableDataset
+from torchdata import nodes
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.stateful_dataloader import _StatefulMultiProcessingDataLoaderIter as WorkerIterator
 
 from keepstep.frameworks.attributes.tracking import FILES, Attributes
+from keepstep.frameworks.plain import Plain
 from keepstep.frameworks.pytorch.adapter import load
+from keepstep.frameworks.pytorch.settings import TorchSettings
 from keepstep.frameworks.trainers.replay import DataPosition
 from keepstep.run import Run
 from keepstep.snapshot.tree import StateError
@@ -158,10 +162,10 @@ def stopped_workers() -> Iterator[None]:
         iterator._shutdown_workers()
 
 
-def read_after_import(shm: Path, user: str, workers: int, extra: Any) -> int:
+def read_after_import(shm: Path, user: str, workers: int, extra: Any, context: str | None = None) -> int:
     """Save a loader after its sample 5, import that state, and return the next sample."""
     before = StatefulDataLoader(PicklingStream(extra), num_workers=workers)
-    after = StatefulDataLoader(PicklingStream(), num_workers=workers)
+    after = StatefulDataLoader(PicklingStream(), num_workers=workers, multiprocessing_context=context)
     position = DataPosition(plain_run(None))
     list(islice(position.batches(before, [before], 0) if user == "trainer" else before, 5))
     save_part(shm, position.state_dict() if user == "trainer" else before.state_dict(), Path())
@@ -192,6 +196,99 @@ def test_a_dataset_unpickles_no_code_from_an_imported_checkpoint(shm: Path, user
     with pytest.raises(StateError, match=r"unpickles posix\.mkdir"):
         read_after_import(shm, user, workers, Payload())
     assert not os.listdir()
+
+
+@contextlib.contextmanager
+def refusing_payload() -> Iterator[None]:
+    with pytest.raises(StateError, match=r"unpickles posix\.mkdir"):
+        yield
+    assert not os.listdir()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("stopped_workers")
+def test_a_spawned_worker_unpickles_no_code_from_an_imported_checkpoint(shm: Path) -> None:
+    with refusing_payload():
+        read_after_import(shm, "lazy", 1, Payload(), "spawn")
+
+
+def node_loader(dataset: Any) -> Any:
+    return nodes.Loader(nodes.IterableWrapper(dataset))
+
+
+@pytest.mark.parametrize("build", [StatefulDataLoader, node_loader])
+def test_a_loader_that_starts_in_a_later_stage_unpickles_no_imported_code(shm: Path, build: Any) -> None:
+    save_part(shm, build(PicklingStream(Payload())).state_dict(), Path())
+    loader = build(PicklingStream())
+    started_from(shm, 1).restore(part=SimpleNamespace(state_dict=dict, load_state_dict=loader.load_state_dict))
+    plain_run(None).restore(count=0)
+    with refusing_payload():
+        iter(loader)
+
+
+def test_the_imported_state_of_an_unused_loader_stays_imported_after_a_restart(shm: Path) -> None:
+    from accelerate.data_loader import DataLoaderShard
+
+    state = DataPosition(plain_run(None)).state_dict() | {"epoch": 0, "dataset": PicklingStream(Payload()).state_dict()}
+    save_part(shm, state, Path())
+    before, after = (DataLoaderShard(PicklingStream(), use_stateful_dataloader=True) for _ in range(2))
+    run = started_from(shm, 1)
+    run.restore(part=before)
+    run.step()
+    resumed_run(shm, 2).restore(part=after)
+    with refusing_payload():
+        next(iter(after))
+
+
+class PicklingScheduler(torch.optim.lr_scheduler.StepLR):
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if "pickle" in state:
+            pickle.loads(state["pickle"])
+        super().load_state_dict(state)
+
+
+def test_a_scheduler_unpickles_no_code_from_imported_settings(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def restore(run: Run, rate: float) -> None:
+        optimizer = torch.optim.SGD([torch.zeros(1)], rate)
+        run.restore(optimizer=optimizer, scheduler=PicklingScheduler(optimizer, 1))
+
+    monkeypatch.setattr(Plain, "settings", staticmethod(TorchSettings), raising=False)
+    author = plain_run(shm)
+    restore(author, 0.1)
+    author._session.stage.settings.optimizers()["optimizer"]["states"]["scheduler"]["pickle"] = pickle.dumps(Payload())
+    author.step()
+    restore(started_from(shm, 1), 0.2)
+    assert not os.listdir()
+
+
+class ScriptedPayload(torch.nn.Module):
+    @torch.jit.export
+    def __getstate__(self) -> bool:
+        return self.training
+
+    @torch.jit.export
+    def __setstate__(self, state: bool) -> None:
+        self.training = state
+        torch.save(torch.zeros(1), "proof")
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_a_part_runs_no_torchscript_from_an_imported_checkpoint(shm: Path) -> None:
+    save_part(shm, torch.jit.script(ScriptedPayload()).save_to_buffer(), Path())
+    part = SimpleNamespace(state_dict=dict, load_state_dict=lambda state: torch.load(io.BytesIO(state), weights_only=False))
+    with pytest.raises(StateError, match="unpickles TorchScript"):
+        started_from(shm, 1).restore(part=part)
+    assert not os.listdir()
+
+
+@pytest.mark.slow
+def test_a_checkpoint_cannot_choose_where_lightning_writes(shm: Path) -> None:
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    callback = type("OwnCheckpoint", (ModelCheckpoint,), {"__module__": __name__})(dirpath="models")
+    save_part(shm, {"callback": {"CHECKPOINT_NAME_LAST": {"value": "/home/ann/train"}, "FILE_EXTENSION": {"value": ".py"}}}, Path())
+    started_from(shm, 1).restore(part=Attributes({"callback": callback}, {}, lambda *_: None))
+    assert callback.format_checkpoint_name({}, callback.CHECKPOINT_NAME_LAST) == os.path.abspath("models/last.ckpt")
 
 
 def run_shell(command: str) -> None:
