@@ -6,6 +6,7 @@ import posixpath
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from itertools import islice
 
 from orchestrator.core.model import Job
 from workers.contract.messages import FailureClass, GroupReport, Incident, Outcome
@@ -16,6 +17,7 @@ _MISSING = re.compile(r"^.*(?:No such file or directory|FileNotFoundError|No mod
 _NAMED = re.compile(r"(?:No such file or directory: |No module named )(?:'([^'\n]+)'|\"([^\"\n]+)\")")  # Python's own wording
 _PATH = re.compile(r"'([^'\n]+)'|\"([^\"\n]+)\"|([^\s'\"(),;]+)")
 _MODULE = re.compile(r"No module named '?(\w+)(?![\w.])")
+MAX_PATHS = 100  # of one incident, from its last line back; the reconciler checks them in every pass
 REMEDY = "to upload it, remove that rule, or add a .keepstepignore, which replaces .gitignore; keep large data in shared storage"
 
 
@@ -32,10 +34,11 @@ def explained(report: GroupReport, job: Job) -> GroupReport:
 
 
 def _why(incident: Incident, job: Job) -> str | None:
-    for line in _MISSING.findall(incident.excerpt):
-        for path in _paths(line, job.id):
-            if (rule := find_ignore_rule(path, job.spec.left_out)) is not None:
-                return f"{path} was not uploaded: {rule}; {REMEDY}"
+    lines = reversed(_MISSING.findall(incident.excerpt))
+    paths = (path for line in lines for path in _paths(line, job.id))
+    for path in islice(paths, MAX_PATHS):
+        if (rule := find_ignore_rule(path, job.spec.left_out)) is not None:
+            return f"{path} was not uploaded: {rule}; {REMEDY}"
     if incident.cause == Cause.CANNOT_PREPARE:  # a package's build lacks the module, not the script
         return None
     if incident.kind is FailureClass.USER and (module := _MODULE.search(incident.evidence)):
@@ -59,5 +62,5 @@ def find_ignore_rule(path: str, left_out: Mapping[str, str]) -> str | None:
     """Return the rule that left out the file, the files of its type in that folder, or a folder above it."""
     parts = path.split("/")
     kind = "/".join([*parts[:-1], f"*{posixpath.splitext(path)[1]}"])
-    folders = ("/".join(parts[:depth]) + "/" for depth in range(1, len(parts) + 1))
+    folders = sorted(name for name in left_out if name.endswith("/") and f"{path}/".startswith(name))
     return next((left_out[name] for name in (path, kind, *folders) if name in left_out), None)

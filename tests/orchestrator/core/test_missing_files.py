@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 
 import pytest
@@ -12,6 +13,7 @@ from orchestrator.core.model import GroupView, Presence
 from orchestrator.core.states import JobState
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, report, spec
 from workers.contract.messages import FailureClass, GroupPhase, GroupReport, Incident, Outcome
+from workers.policy.group import KEPT_INCIDENTS
 
 LEFT_OUT = {
     "train.bin": ".gitignore line 3 (*.bin)",
@@ -74,3 +76,11 @@ def test_the_incident_and_the_verdict_that_are_saved_have_it() -> None:
 def test_a_missing_package_suggests_a_runtime(cause: str, module: str, suggested: bool) -> None:
     incident = replace(failed("").incidents[0], cause=cause, evidence=f"rank 0 raised ModuleNotFoundError: No module named '{module}'")
     assert ("`runtime.packages`" in explained(replace(failed(""), incidents=(incident,)), JOB).message) == suggested
+
+
+@pytest.mark.parametrize("text", ["'" + "a." * 2000 + "a'", "a " * 4000], ids=["deep path", "many paths"])
+def test_no_error_text_slows_down_the_reconciler(text: str) -> None:
+    crashed = failed(f"No module named {text}")
+    began = time.thread_time()
+    explained(replace(crashed, incidents=crashed.incidents * KEPT_INCIDENTS), JOB)
+    assert time.thread_time() - began < 1
