@@ -31,7 +31,10 @@ def between(series: Series, first: int, last: int) -> Series:
 
 def level_for(series: Series, points: int) -> int:
     """Return the lowest level at which the series has at most ``points`` buckets."""
-    return 0 if len(series) <= points else int(np.partition(_borders(series), -points)[-points]).bit_length()
+    if len(series) <= points:
+        return 0
+    level = int(np.partition(_borders(series), -points)[-points]).bit_length()
+    return max(1, level)  # level 0 merges nothing, and a forged series can repeat a step
 
 
 def coarsen(series: Series, level: int) -> Series:

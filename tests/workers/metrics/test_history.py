@@ -207,3 +207,9 @@ def test_a_huge_index_is_not_parsed() -> None:
     blocks = [zlib.compress(data) for data in (b"[" + b" " * 1_000_000 + b"]", b"")]
     with pytest.raises(Damaged):
         decode(io.BytesIO(b"".join(len(block).to_bytes(4) + block for block in blocks)).read, summary=True)
+
+
+def test_a_segment_that_repeats_a_step_cannot_enlarge_an_answer(tmp_path: Path) -> None:
+    stored = History(str(tmp_path))
+    stored.write(1, 0, 1, {"loss": series_of({1: 1}).repeat(1000, axis=0)})
+    assert len(stored.overview((), 0, MAX_STEP, 10)["loss"]) == 1
