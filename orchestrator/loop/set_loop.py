@@ -2,6 +2,7 @@
 
 - Only the server that holds the lease runs passes, and a pass may crash anywhere.
 - Reads from storage run in the background. One set's hanging storage does not hold up another.
+- Studies conclude in the background too, because what their trials wrote decides how long that takes.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
 from concurrent import futures
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
@@ -35,7 +37,7 @@ from orchestrator.jobs.measurements import Measurements
 from orchestrator.jobs.service import Service, new_job_id
 from orchestrator.jobs.start_from import newest_sound
 from orchestrator.ports import Clock
-from workers.system.background import Calls, looping
+from workers.system.background import Calls, looping, start_thread
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -43,6 +45,7 @@ BUSY_S, IDLE_S = 0.5, 1.0  # between passes
 READ_S, SLOW_S = 0.05, 30.0  # how long a pass waits for a new read, and when the set says that it waits for storage
 READERS = 8  # per set
 Key = tuple[str, str]  # the job's id, and what is read
+Decision = tuple[Job, Moves]
 
 
 class _Reads:
@@ -73,6 +76,30 @@ class _Reads:
         return call.result() if call.done() and error is None else None
 
 
+class _Conclusions:
+    """The decisions about studies whose trials have ended. Those of one user run one at a time."""
+
+    def __init__(self) -> None:
+        self._calls: dict[str, futures.Future[Decision]] = {}
+        self._user_locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
+
+    def keep_only(self, job_ids: Collection[str]) -> None:
+        self._calls = {job_id: call for job_id, call in self._calls.items() if job_id in job_ids}
+
+    def get(self, job: Job, conclude: Callable[[], Decision]) -> Decision | None:
+        """Return the decision once, or None until it is there. If the study has changed meanwhile, saving it raises Conflict."""
+        lock = self._user_locks[job.user]
+
+        def run() -> Decision:
+            with lock:
+                return conclude()
+
+        if job.id not in self._calls:
+            self._calls[job.id] = start_thread(run)
+            futures.wait([self._calls[job.id]], READ_S)
+        return self._calls.pop(job.id).result() if self._calls[job.id].done() else None
+
+
 class SetLoop:
     """``fence`` returns this server's, or None unless it leads. ``wake`` starts a pass of the reconciler."""
 
@@ -89,6 +116,7 @@ class SetLoop:
         self._store, self._service, self._measure, self._costs = store, service, measurements, costs
         self._clock, self._fence, self._wake = clock, fence, wake
         self._reads: dict[str, _Reads] = {}
+        self._conclusions = _Conclusions()
         self._stopping = threading.Event()
         self.errors = 0
 
@@ -100,6 +128,7 @@ class SetLoop:
         fence = self._fence()
         sets = [] if fence is None else self._store.sets.open()
         self._reads = {job.id: self._reads.get(job.id) or _Reads() for job in sets}
+        self._conclusions.keep_only({job.id for job in sets})
         parents, projects = self._store.sets.parents(sets), self._store.projects.all() if sets else {}
         for job in sets:
             try:
@@ -127,7 +156,12 @@ class SetLoop:
 
     def _advance(self, job: Job, parents: Mapping[str, Parent], projects: Mapping[str, Project], fence: int) -> None:
         roster, now = self._observe(job), self._clock.now()
-        decided, moves = decide(job, roster, parents, hold(job, {}, projects, now), now)
+        decide_set = partial(decide, job, roster, parents, hold(job, {}, projects, now), now)
+        concludes = roster.trials and not roster.active
+        decision = self._conclusions.get(job, decide_set) if concludes else decide_set()
+        if decision is None:
+            return
+        decided, moves = decision
         if decided.state is JobState.SUCCEEDED and decided.results_id != job.id:  # they are about the result that people will use
             moves.events[:0] = [_inherited(job, event, now) for event in self._store.warnings([decided.results_id])[decided.results_id]]
         if decided != job or moves.members or moves.starts or moves.promotions or moves.cancels or moves.events:
