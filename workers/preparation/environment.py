@@ -175,7 +175,7 @@ def _set_up(
     versions = {package["name"]: package.get("version") for package in locked.packages}
     (folder / "pinned.txt").write_text("".join(f"{name}=={version}\n" for name, version in versions.items() if version))
     (folder / "inherited.txt").write_text("\n".join({"keepstep", *(base.packages() if runtime.inherits else ())} - versions.keys()))
-    limits = {"UV_CONSTRAINT": str(folder / "pinned.txt"), "UV_EXCLUDE": str(folder / "inherited.txt")}
+    limits = {"UV_CONSTRAINT": (folder / "pinned.txt").as_uri(), "UV_EXCLUDE": (folder / "inherited.txt").as_uri()}
     try:
         uv.call(list(runtime.setup), folder / "code", "runtime.setup failed", env | limits)
     except (FileNotFoundError, PermissionError) as error:

@@ -113,7 +113,7 @@ def _compile(
     (code / "uv.toml").write_text("")  # the job's own would count only if its code happens to be unpacked
     (code / ".keepstep.in").write_text("\n".join([*wanted.lines, *OF_KEEPSTEP]))
     (code / lock.NAME).write_text(lock.preferences(tested | available, earlier and lock.with_secrets(earlier, uv.secrets)))
-    env = wanted.env | {"UV_FIND_LINKS": ",".join(filter(None, (str(stand_ins), uv.variables.get("UV_FIND_LINKS"))))}
+    env = wanted.env | {"UV_FIND_LINKS": ",".join(filter(None, (stand_ins.as_uri(), uv.variables.get("UV_FIND_LINKS"))))}
     options = ("--quiet", "--python", interpreter.path, "--excludes", excluded, "--output-file", lock.NAME)
     uv.run("pip", "compile", ".keepstep.in", *options, cwd=code, what="runtime: cannot choose the packages", env=env)
     return lock.from_uv((code / lock.NAME).read_text(), interpreter.minor, available, str(code))

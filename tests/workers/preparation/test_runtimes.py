@@ -125,6 +125,11 @@ def test_ten_jobs_that_start_together_build_once(node: Node, index: Index, tmp_p
     assert node.done == []
 
 
+def test_the_path_of_the_cache_may_contain_the_separators_of_uv(node: Node, tmp_path: Path) -> None:
+    node.cache = NodeCache(tmp_path / "runs, #2", 1 << 40)
+    assert version(node.prepare(job(tmp_path, setup=("pip", "install", "base"))), "base") == "1.0"
+
+
 def test_downloads_share_the_disk_of_the_environments(new_node: Callable[..., Node], tmp_path: Path) -> None:
     node = new_node(UV_CACHE_DIR=str(tmp_path / "nfs"))
     node.prepare(job(tmp_path, packages=("base",)))
