@@ -31,6 +31,7 @@ PROMISES = {
         "workers/system/test_unix_users.py::test_no_link_can_make_it_read_its_own_memory",
         "api/people/test_job_rights.py::test_a_link_into_the_jobs_own_mounts_leads_to_no_other_files",
         "workers/agent/test_isolate.py::test_logins_never_come_from_a_planted_home",
+        "workers/agent/test_isolate.py::test_a_job_that_could_swap_the_folders_of_others_is_refused",
     ],
     "Ray's token, from the network and from whoever takes a port of Ray": [
         "orchestrator/adapters/test_ray_tls.py::test_only_a_holder_of_the_token_receives_it",

@@ -16,7 +16,7 @@ from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.preparation import cache
 from workers.system import memory_limits
 from workers.system.memory_limits import LauncherCgroups
-from workers.system.private_files import claim_folder, make_private
+from workers.system.private_files import claim_folder, make_private, unsafe_above
 from workers.system.processes import LINKS, SHM, TMP, USERS_TMP, make_folders, record_group
 from workers.system.ray_token import derive_key, is_token_required, read_token
 from workers.system.unix_users import (
@@ -92,6 +92,8 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     check_ray(user.name)
     if not has_tls:
         raise CannotSwitch(f"{user.name} could intercept Ray's token, and so run programs as root; ask an admin to {TURN_ON_TLS}")
+    for folder in (cache.chosen_root(), SHM, TMP, LINKS):
+        _require_safe_place(folder)
     home = None
     if user.uid is None:
         account = find_user(user.name)
@@ -153,10 +155,17 @@ def _hand_over_with_retries(user: UnixUser, spec: GroupSpec, account: pwd.struct
 
 def _hand_over_storage(user: UnixUser, spec: GroupSpec, account: pwd.struct_passwd) -> None:
     if user.gets_folder:
+        _require_safe_place(Path(spec.storage_url))
         hand_over(Path(spec.storage_url), account)
     for folder in map(Path, user.earlier_folders):
         if folder.exists():
             hand_over(folder, account)
+
+
+def _require_safe_place(folder: Path) -> None:
+    """Raise CannotSwitch if a job could swap this folder or its neighbors, from which root and other projects run code. Raises OSError."""
+    if (above := unsafe_above(folder)) is not None:
+        raise CannotSwitch(f"that user could replace the folders of other jobs in {above}; ask an admin to run `chmod +t {above}`")
 
 
 def _require_access(folder: Path, remedy: str) -> None:
@@ -169,7 +178,7 @@ def _require_access(folder: Path, remedy: str) -> None:
 
 def _beside_cache(suffix: str) -> Path:
     """Return a place beside root's cache, or beside its default if other users cannot get there."""
-    root = Path(os.environ.get(cache.ROOT) or cache.default_root()).absolute()
+    root = cache.chosen_root()
     if not all(above.is_dir() and above.stat().st_mode & 0o001 for above in root.parents):
         root = cache.default_root()
     return Path(f"{root}{suffix}")

@@ -65,7 +65,7 @@ class NodeCache:
         text = os.environ.get(LIMIT) or str(DEFAULT_GB)
         with contextlib.suppress(ValueError):
             if 0 <= float(text) < math.inf:
-                return cls(Path(os.environ.get(ROOT) or default_root()).absolute(), float(text) * 2**30)
+                return cls(chosen_root(), float(text) * 2**30)
         raise ValueError(f"{LIMIT} on the node must be a number of GiB, not {text!r}")
 
     def use(self, name: str, make: Callable[[Path], None], waiting: Callable[[], None]) -> Entry:
@@ -181,6 +181,10 @@ class NodeCache:
         with contextlib.suppress(FileNotFoundError):
             return (self.root / f"{name}.complete").stat().st_mtime
         return 0.0
+
+
+def chosen_root() -> Path:
+    return Path(os.environ.get(ROOT) or default_root()).absolute()
 
 
 def default_root() -> Path:

@@ -19,7 +19,7 @@ from tests.workers.make import spec
 from workers.agent.isolation import isolate
 from workers.preparation import cache
 from workers.system import memory_limits, processes, ray_tls
-from workers.system.private_files import make_private
+from workers.system.private_files import make_private, unsafe_above
 
 pytestmark = [pytest.mark.slow, needs_root]
 UID, STRANGER = 54_321, 1
@@ -96,6 +96,23 @@ def test_root_gets_its_folder_back_before_its_agent_reads_a_state_there(public: 
     monkeypatch.setattr(processes, "TMP", public / "tmp")
     isolate(spec(), MARK)
     assert_private(processes.SHM, 0)
+
+
+@pytest.mark.parametrize("setting", [cache.ROOT, processes.TMP_ROOT, "storage"])
+def test_a_job_that_could_swap_the_folders_of_others_is_refused(public: Path, setting: str) -> None:
+    scratch = public / "scratch"
+    scratch.mkdir()
+    scratch.chmod(0o777)
+    found = run_isolate(public, MARK, **{setting: f"{scratch}/new/keepstep"})
+    assert f"chmod +t {scratch}`" in found["problem"]
+    assert found["uid"] == NOBODY
+
+
+def test_a_planted_link_does_not_make_a_place_unsafe(public: Path) -> None:
+    """Or one job could get all others refused."""
+    plant(public / "open").chmod(0o777)
+    (public / "shm").symlink_to(public / "open/planted")
+    assert unsafe_above(public / "shm") is None
 
 
 def test_root_moves_no_folder_whose_name_an_operator_chose(public: Path) -> None:
