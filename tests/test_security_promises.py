@@ -82,6 +82,11 @@ PROMISES = {
         "api/cli/test_terminal.py::test_no_command_lets_a_job_control_the_terminal",
         "api/pages/test_job.py::test_hostile_text_stays_text",
     ],
+    "Your files, from links that a job plants for your download": [
+        "api/cli/test_files.py::test_a_download_follows_no_planted_link",
+        "api/cli/test_files.py::test_a_download_stays_in_a_folder_that_is_swapped_for_a_link",
+        "api/cli/test_export.py::test_a_tar_is_not_written_through_planted_links",
+    ],
     "Nodes, from forgotten commands": [
         "workers/agent/test_execs.py::test_nothing_outlives_a_command_its_client_or_the_job",
     ],

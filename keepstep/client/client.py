@@ -375,11 +375,12 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
 
     def _download(self, path: str, name: str, target: Path | str | None) -> Path:
         file = Path(target or name)
-        if file.is_dir():
+        if target and file.is_dir():
             file /= name
         part = file.with_name(f".{file.name}.part")
+        part.unlink(missing_ok=True)  # a job can guess this name, and plant a link
         try:
-            with part.open("wb") as into:
+            with part.open("xb") as into:
                 self._server.download(path, into)
             os.replace(part, file)
         finally:
@@ -468,7 +469,9 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         found = self.get(job)
         chosen = choose(found["id"], what, [*found["spec"].get("outputs", ())], lambda top: self.files(found["id"], top))
         total = sum(file["bytes"] for file in chosen.values())
-        download = Download(lambda: self._server, _path(found["id"], "files"), lambda done: progress(done, total))
+        folder = Path(folder)
+        top = folder.parent if folder.name == found["id"] else folder  # the job knows the default name
+        download = Download(lambda: self._server, _path(found["id"], "files"), lambda done: progress(done, total), top)
         return {Path(folder, path): download.fetch(file, Path(folder, path)) for path, file in chosen.items()}
 
     # Profiles

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import fcntl
 import os
+import stat
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, TypeVar
@@ -14,6 +16,7 @@ import xxhash
 
 from keepstep.client.errors import BadInput, DownloadDamaged, ServerDown
 from keepstep.client.file_paths import is_plain_path
+from keepstep.client.target_folder import enter_target_folder
 from keepstep.client.transport import PATIENT, Transport
 
 if TYPE_CHECKING:
@@ -45,11 +48,14 @@ def choose(job: str, what: str | None, outputs: Sequence[str], listed: Callable[
 
 @dataclass
 class Download:
-    """``server`` returns the current connection. ``route``: of the job's files. ``progress`` gets the bytes done so far."""
+    """``server`` returns the current connection. ``route``: of the job's files. ``progress`` gets the bytes done so far.
+
+    ``top``: the part of each target's path that the user has chosen."""
 
     server: Callable[[], Transport]
     route: str
     progress: Callable[[int], object]
+    top: Path
     _done: int = 0
     _heard_at: float = 0.0
 
@@ -57,12 +63,16 @@ class Download:
         """Make ``target`` a verified copy of ``file``, and return ``file`` with its checksum. Raises DownloadDamaged, OSError."""
         if file["xxh3"] is None:
             file = self._patiently(lambda: self.server().get_within(f"{self.route}/checksum", PATIENT, path=file["path"]))
-        if target.is_file() and target.stat().st_size == file["bytes"] and _checksum(target) == file["xxh3"]:
-            self._advance(file["bytes"])
-            return file
-        target.parent.mkdir(parents=True, exist_ok=True)
-        part = target.with_name(f".keepstep-{xxhash.xxh3_64_hexdigest(target.name.encode())}.part")
-        with open(part, "ab", opener=lambda path, flags: os.open(path, flags | os.O_NOFOLLOW, 0o666)) as opened:
+        with enter_target_folder(self.top, target.parent) as folder:
+            if _has_copy(folder, target.name, file):
+                self._advance(file["bytes"])
+            else:
+                self._write(file, folder, target)
+        return file
+
+    def _write(self, file: File, folder: int, target: Path) -> None:
+        part = f".keepstep-{xxhash.xxh3_64_hexdigest(target.name.encode())}.part"
+        with _open_file(folder, part, "a+b") as opened:
             try:
                 fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -71,13 +81,13 @@ class Download:
             for _ in range(2):  # the first bytes may be those of an earlier version
                 self._patiently(lambda: self._append(file, opened))
                 opened.flush()
-                if _checksum(part) == file["xxh3"]:
+                if _checksum(opened) == file["xxh3"]:
                     os.fsync(opened.fileno())
-                    part.replace(target)
-                    return file
+                    os.replace(part, target.name, src_dir_fd=folder, dst_dir_fd=folder)
+                    return
                 self._advance(-opened.tell())
                 opened.truncate(opened.seek(0))
-            part.unlink()
+            os.unlink(part, dir_fd=folder)
         raise DownloadDamaged(f"{file['path']} does not match its checksum. If the job is writing it, try again; otherwise, check storage")
 
     def _append(self, file: File, opened: IO[bytes]) -> None:
@@ -102,9 +112,22 @@ class Download:
                 time.sleep(RETRY_S)
 
 
-def _checksum(path: Path) -> str:
+def _open_file(folder: int, name: str, mode: str) -> IO[bytes]:
+    return open(name, mode, opener=lambda _, flags: os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666, dir_fd=folder))
+
+
+def _has_copy(folder: int, name: str, file: File) -> bool:
+    with suppress(FileNotFoundError):
+        info = os.lstat(name, dir_fd=folder)
+        if stat.S_ISREG(info.st_mode) and info.st_size == file["bytes"]:
+            with _open_file(folder, name, "rb") as opened:
+                return _checksum(opened) == file["xxh3"]
+    return False
+
+
+def _checksum(file: IO[bytes]) -> str:
     digest = xxhash.xxh3_64()
-    with path.open("rb") as file:
-        while chunk := file.read(1 << 20):
-            digest.update(chunk)
+    file.seek(0)
+    while chunk := file.read(1 << 20):
+        digest.update(chunk)
     return digest.hexdigest()

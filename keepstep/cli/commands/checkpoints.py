@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from keepstep.client.answers import Checkpoint
 
 VERBS = ("verify", "pin", "unpin", "download")
+JOB_ID = re.compile(r"job-[a-z2-7]{12}")
 
 
 def checkpoints(
@@ -135,7 +137,8 @@ def _export(
     source, target, choice = words[0], Path(output), Choice(*options)
     if output.endswith("/"):
         target.mkdir(parents=True, exist_ok=True)
-    if len(words) == 1 and (source.endswith(".tar") or os.path.isfile(os.path.join(source, MANIFEST))):
+    is_job = len(words) > 1 or JOB_ID.fullmatch(source)  # a job can plant a folder with its id, as in /tmp
+    if not is_job and (source.endswith(".tar") or os.path.isfile(os.path.join(source, MANIFEST))):
         done = export_file(Path(source), target, choice)
     else:
         done = export_job(connect(state_dir), source, parse_step(*words) if words[1:] else None, target, choice)

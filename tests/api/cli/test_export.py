@@ -128,3 +128,23 @@ def test_a_bad_path_is_refused_at_submit(server: Running, code: Path) -> None:
         Client().submit(server.spec(start_from={"path": "from/step"}))
     with pytest.raises(ApiError, match="it was written by 1 ranks, but this job has 2"):
         Client().submit(server.spec(start_from={"path": f"{code}/from/step"}, resources={"nodes": 2}))
+
+
+def test_a_tar_is_not_written_through_planted_links(stored: Stored, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    name = f"{stored[0]}-step-20.tar"
+    private = tmp_path / "private"
+    private.mkdir()
+    Path(name).symlink_to(private)
+    Path(f".{name}.part").symlink_to(private / "file")
+    assert Client().download_checkpoint(stored[0], 20).is_file()
+    assert not list(private.iterdir())
+
+
+def test_a_planted_folder_does_not_stand_in_for_a_job(stored: Stored, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    job_id, records = stored
+    monkeypatch.chdir(tmp_path)
+    Path(job_id).symlink_to(records[0].url)
+    for source, step in ((job_id, 20), (f"./{job_id}", 10)):
+        done = CliRunner().invoke(app, ["checkpoints", "export", source, "--part", "w", "-o", "out", "--json"])
+        assert json.loads(done.stdout)["step"] == step

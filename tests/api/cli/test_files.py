@@ -150,3 +150,36 @@ def test_a_download_never_skips_a_folder(server: Running, tmp_path: Path) -> Non
     assert server.http.get(f"/api/v1/jobs/{home.name}/files/download?path=work").status_code == 409
     assert "folders deep" in keepstep("download", home.name, "work", "-o", str(tmp_path / "all")).stderr
     assert keepstep("download", home.name, "work/out", "-o", str(tmp_path / "part")).returncode == 0
+
+
+@pytest.mark.parametrize("name", [".", "model", "model/deep"])
+def test_a_download_follows_no_planted_link(server: Running, tmp_path: Path, name: str) -> None:
+    job = job_with_outputs(server, {"deep/w": b"x"}).name
+    private = tmp_path / "private"
+    private.mkdir()
+    folder = tmp_path / "shared" / job
+    link = folder / name
+    link.parent.mkdir(parents=True)
+    link.symlink_to(private)
+    link.parent.chmod(0o777)
+    with Client() as client:
+        with pytest.raises(BadInput, match="a link that another user"):
+            client.download(job, None, folder)
+        assert not list(private.iterdir())
+        link.parent.chmod(0o755)  # now only we can have made it
+        client.download(job, None, folder)
+    assert list(tree(private).values()) == [b"x"]
+
+
+def test_a_download_stays_in_a_folder_that_is_swapped_for_a_link(server: Running, tmp_path: Path) -> None:
+    job = job_with_outputs(server, {"w": b"x"}).name
+    folder = tmp_path / "got/model"
+
+    def swap(done: int, total: int) -> None:
+        if not folder.is_symlink():
+            folder.rename(tmp_path / "moved")
+            folder.symlink_to(tmp_path)
+
+    with Client() as client:
+        client.download(job, None, folder.parent, swap)
+    assert tree(tmp_path / "moved") == {"w": b"x"}
