@@ -8,10 +8,11 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import tempfile
 import uuid
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -45,11 +46,34 @@ def target_of(path: Path, part: str, format: str) -> Path:
 def scratch_beside(target: Path) -> Iterator[Path]:
     """Yield a hidden, temporary folder on the file system of ``target``."""
     folder = target.with_name(f".{target.name}.{uuid.uuid4().hex[:8]}.part")
-    folder.mkdir(parents=True)
+    folder.mkdir(mode=0o700, parents=True)
+    with _hold_new_folder(folder) as held:
+        try:
+            yield held
+        finally:
+            shutil.rmtree(f"{held}/.", ignore_errors=True)
+            with suppress(OSError):
+                folder.rmdir()
+
+
+@contextmanager
+def _hold_new_folder(folder: Path) -> Iterator[Path]:
+    """Yield a path that stays in ``folder``, even if a job that can write above it swaps it. That needs Linux. Raises OSError."""
+    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
-        yield folder
+        by_handle = Path(f"/proc/self/fd/{handle}")
+        held = by_handle if by_handle.exists() else folder
+        if os.listdir(handle) or os.fstat(handle).st_uid != _find_own_uid(held):
+            raise PermissionError(f"another user has replaced {folder}. Export into a folder of your own")
+        yield held
     finally:
-        shutil.rmtree(folder, ignore_errors=True)
+        os.close(handle)
+
+
+def _find_own_uid(folder: Path) -> int:
+    """Return the owner of our new files in ``folder``. A network file system may map us to another user."""
+    with tempfile.TemporaryFile(dir=folder) as file:
+        return os.fstat(file.fileno()).st_uid
 
 
 def export(tree: Any, read: Read, target: Path, format: str) -> None:

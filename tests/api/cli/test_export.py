@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from typer.testing import CliRunner
 from keepstep import Client
 from keepstep.cli.main import app
 from keepstep.client.errors import ApiError, BadInput, ServerDown
+from keepstep.snapshot.export import scratch_beside
 from tests.api.conftest import Running
 from tests.api.server_state import job, store_checkpoints  # noqa: F401, a fixture for here too
 from tests.keepstep.restored import read_staged
@@ -148,3 +150,25 @@ def test_a_planted_folder_does_not_stand_in_for_a_job(stored: Stored, tmp_path: 
     for source, step in ((job_id, 20), (f"./{job_id}", 10)):
         done = CliRunner().invoke(app, ["checkpoints", "export", source, "--part", "w", "-o", "out", "--json"])
         assert json.loads(done.stdout)["step"] == step
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.parametrize("moment", ["before", "after"])
+def test_an_export_never_uses_a_swapped_scratch_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: str) -> None:
+    def swap() -> Path:
+        (folder,) = tmp_path.glob(".*.part")
+        folder.rename(tmp_path / "moved")
+        os.mkdir(folder)
+        os.chown(folder, 54321, 54321)
+        return folder
+
+    if moment == "before":
+        monkeypatch.setattr(Path, "mkdir", lambda path, **options: (os.mkdir(path), swap()))
+        with pytest.raises(PermissionError, match="another user"), scratch_beside(tmp_path / "out"):
+            pass
+    else:
+        with scratch_beside(tmp_path / "out") as scratch:
+            link = swap() / "result"
+            link.symlink_to(tmp_path / "private")
+            (scratch / "result").touch()
+        assert (link.is_symlink(), link.exists(), os.listdir(tmp_path / "moved")) == (True, False, [])
