@@ -296,12 +296,10 @@ def pin(url: str) -> bool:
     folder = open_folder(url)
     if folder.size(MANIFEST) is None:
         return False
-    was_pinned = folder.size(PINNED) is not None
     with suppress(FileNotFoundError):
         folder.write(PINNED, [], make_folder=False)
-    if not was_pinned and folder.size(REMOVING) is not None:
-        folder.remove(PINNED)
-        return False
+    if folder.size(REMOVING) is not None:
+        return False  # our file stays, because another request may have pinned it in time
     if folder.size(MANIFEST) is None:  # retention was deleting it at the same time
         folder.remove_all()
         return False
