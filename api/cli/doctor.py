@@ -112,7 +112,7 @@ def _state_folder(settings: Settings) -> str:
 
 
 def _check_not_replaceable(folder: Path) -> None:
-    if (above := unsafe_above(folder.resolve())) is not None:
+    if (above := unsafe_above(folder)) is not None:
         raise Problem(f"every user of this machine can replace {folder}", f"run `chmod +t {above}`")
 
 

@@ -7,6 +7,7 @@ import errno
 import fcntl
 import os
 import pwd
+import stat
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,7 +17,7 @@ from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.preparation import cache
 from workers.system import memory_limits
 from workers.system.memory_limits import LauncherCgroups
-from workers.system.private_files import claim_folder, make_private, unsafe_above
+from workers.system.private_files import claim_folder, make_private
 from workers.system.processes import LINKS, SHM, TMP, USERS_TMP, make_folders, record_group
 from workers.system.ray_token import derive_key, is_token_required, read_token
 from workers.system.unix_users import (
@@ -92,8 +93,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     check_ray(user.name)
     if not has_tls:
         raise CannotSwitch(f"{user.name} could intercept Ray's token, and so run programs as root; ask an admin to {TURN_ON_TLS}")
-    for folder in (cache.chosen_root(), SHM, TMP, LINKS):
-        _require_safe_place(folder)
+    roots_cache = cache.chosen_root()
     home = None
     if user.uid is None:
         account = find_user(user.name)
@@ -115,10 +115,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     switch_to(account, device_groups() if home else ())
     if mark:
         make_folders(mark)
-    for folder in CODE_FOLDERS:
-        _require_access(folder, MOVE_CODE)
-    if user.gets_folder:
-        _require_access(Path(spec.storage_url), MOVE_STORAGE)
+    _check_rights(roots_cache, Path(spec.storage_url) if user.gets_folder else None)
     if mark and home:
         make_private(home)
     return Isolation(None, warning, key, cgroups)
@@ -155,17 +152,32 @@ def _hand_over_with_retries(user: UnixUser, spec: GroupSpec, account: pwd.struct
 
 def _hand_over_storage(user: UnixUser, spec: GroupSpec, account: pwd.struct_passwd) -> None:
     if user.gets_folder:
-        _require_safe_place(Path(spec.storage_url))
         hand_over(Path(spec.storage_url), account)
     for folder in map(Path, user.earlier_folders):
         if folder.exists():
             hand_over(folder, account)
 
 
-def _require_safe_place(folder: Path) -> None:
-    """Raise CannotSwitch if a job could swap this folder or its neighbors, from which root and other projects run code. Raises OSError."""
-    if (above := unsafe_above(folder)) is not None:
-        raise CannotSwitch(f"that user could replace the folders of other jobs in {above}; ask an admin to run `chmod +t {above}`")
+def _check_rights(roots_cache: Path, job_folder: Path | None) -> None:
+    """After the switch, raise CannotSwitch if the user has too few rights or too many. Raises OSError in an outage."""
+    for folder in CODE_FOLDERS:
+        _require_access(folder, MOVE_CODE)
+        _forbid_replacing_in(folder)
+    for folder in (roots_cache, SHM, TMP, LINKS):
+        _forbid_replacing_in(folder.parent)
+    if job_folder:
+        _require_access(job_folder, MOVE_STORAGE)
+        _forbid_replacing_in(job_folder.parent)
+
+
+def _forbid_replacing_in(folder: Path) -> None:
+    """Raise CannotSwitch if the user could replace what others keep in ``folder``. Root and other projects run code from there."""
+    folder = Path(os.path.realpath(folder))
+    for place in filter(os.path.exists, (folder, *folder.parents)):
+        info = place.stat()
+        if info.st_uid == os.getuid() or (os.access(place, os.W_OK) and not info.st_mode & stat.S_ISVTX):
+            remedy = "ask an admin to make root its owner, and to run `chmod go-w` on it. For a shared folder, `chmod +t` is enough"
+            raise CannotSwitch(f"that user could replace the code of others in {place}; {remedy}")
 
 
 def _require_access(folder: Path, remedy: str) -> None:

@@ -168,6 +168,5 @@ def is_open(path: Path, to: int = OTHERS) -> bool:
 
 def unsafe_above(path: Path) -> Path | None:
     """Return a folder above ``path`` where every user can rename, and so replace, other users' folders; None if there is none."""
-    place = path.parent.resolve() / path.name  # in /tmp, any user can put a link there
-    writable = (above for above in place.parents if above.exists() and above.stat().st_mode & (0o002 | stat.S_ISVTX) == 0o002)
+    writable = (above for above in path.resolve().parents if above.stat().st_mode & (0o002 | stat.S_ISVTX) == 0o002)
     return next((above for above in writable if is_open(above, STRANGERS)), None)

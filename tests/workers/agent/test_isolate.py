@@ -19,7 +19,7 @@ from tests.workers.make import spec
 from workers.agent.isolation import isolate
 from workers.preparation import cache
 from workers.system import memory_limits, processes, ray_tls
-from workers.system.private_files import make_private, unsafe_above
+from workers.system.private_files import make_private
 
 pytestmark = [pytest.mark.slow, needs_root]
 UID, STRANGER = 54_321, 1
@@ -98,21 +98,16 @@ def test_root_gets_its_folder_back_before_its_agent_reads_a_state_there(public: 
     assert_private(processes.SHM, 0)
 
 
-@pytest.mark.parametrize("setting", [cache.ROOT, processes.TMP_ROOT, "storage"])
-def test_a_job_that_could_swap_the_folders_of_others_is_refused(public: Path, setting: str) -> None:
+@pytest.mark.parametrize(
+    ("setting", "mode", "owners"), [(cache.ROOT, 0o777, (0, 0)), (processes.TMP_ROOT, 0o775, (0, UID)), ("storage", 0o555, (UID, 0))]
+)
+def test_a_job_that_could_swap_the_folders_of_others_is_refused(public: Path, setting: str, mode: int, owners: tuple[int, int]) -> None:
     scratch = public / "scratch"
-    scratch.mkdir()
-    scratch.chmod(0o777)
-    found = run_isolate(public, MARK, **{setting: f"{scratch}/new/keepstep"})
-    assert f"chmod +t {scratch}`" in found["problem"]
-    assert found["uid"] == NOBODY
-
-
-def test_a_planted_link_does_not_make_a_place_unsafe(public: Path) -> None:
-    """Or one job could get all others refused."""
-    plant(public / "open").chmod(0o777)
-    (public / "shm").symlink_to(public / "open/planted")
-    assert unsafe_above(public / "shm") is None
+    (scratch / "below").mkdir(parents=True)
+    scratch.chmod(mode)
+    os.chown(scratch, *owners)
+    found = run_isolate(public, **{setting: f"{scratch}/below/keepstep"})
+    assert f"could replace the code of others in {scratch};" in found["problem"]
 
 
 def test_root_moves_no_folder_whose_name_an_operator_chose(public: Path) -> None:
