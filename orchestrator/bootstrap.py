@@ -185,11 +185,14 @@ def assemble(
 
 
 @contextmanager
-def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_node: int | None = None) -> Iterator[Control]:
+def running(
+    settings: Settings, role: Role, nodes: int | None = None, gpus_per_node: int | None = None, port_guards: Sequence[int] = ()
+) -> Iterator[Control]:
     """Run the parts of a server that belong to ``role`` until the context ends.
 
     UP also upgrades the database, and starts an embedded cluster unless one runs or the settings name another. The embedded cluster keeps
-    running afterwards. ``nodes``, ``gpus_per_node``: its size, see ``embedded_cluster.start``. Raises SettingsError, Unavailable.
+    running afterwards. ``nodes``, ``gpus_per_node``: its size, see ``embedded_cluster.start``. ``port_guards``: see ``EmbeddedCluster``.
+    Raises SettingsError, Unavailable.
     """
     if role is not Role.UP:
         _require_shared(settings, role)
@@ -216,7 +219,7 @@ def running(settings: Settings, role: Role, nodes: int | None = None, gpus_per_n
         home: ClusterProvider = (
             Existing(settings.ray_address)
             if settings.ray_address
-            else EmbeddedCluster(settings.state_dir, nodes, gpus_per_node, settings.local_labels)
+            else EmbeddedCluster(settings.state_dir, nodes, gpus_per_node, settings.local_labels, port_guards)
         )
         log_file = settings.state_dir / f"driver-{role}.log"
         cluster = stack.enter_context(

@@ -38,6 +38,9 @@ PROMISES = {
         "workers/agent/test_isolate.py::test_an_agent_keeps_no_certificate_with_which_its_job_could_accept_rays_calls",
         "workers/agent/test_isolate.py::test_a_job_that_could_intercept_rays_token_is_refused",
     ],
+    "The server's port, from jobs with a Unix user in the built-in cluster": [
+        "api/server/test_port.py::test_the_port_is_closed_to_jobs_until_their_cluster_ends",
+    ],
     "All other files, from what a job does to its folder": [
         "api/people/test_job_rights.py::test_a_link_into_the_jobs_own_mounts_leads_to_no_other_files",
         "api/people/test_job_rights.py::test_a_hard_link_gives_no_rights",

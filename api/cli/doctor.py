@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 
 import httpx
 
+from api.server.port_guard import bind_beside_guards
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import TOKEN_FILE, record
 from keepstep.client.transport import trusted
@@ -246,7 +247,7 @@ def _port(settings: Settings) -> str:
     with socket.socket(socket.AF_INET6 if ":" in settings.host else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind((settings.host, settings.port))
+            bind_beside_guards(probe, (settings.host, settings.port))
         except OSError as error:
             found = record(settings.state_dir)
             if found is not None and urlsplit(found.address).port == settings.port:

@@ -27,7 +27,7 @@ import uvicorn
 from pythonjsonlogger.json import JsonFormatter
 
 from api import server_record
-from api.server import connections
+from api.server import connections, port_guard
 from api.server.app import create_app
 from api.server.single_sign_on import Provider
 from api.server.tls import TlsConnection
@@ -59,6 +59,9 @@ class Server(uvicorn.Server):
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         for listener in sockets or ():
             _share(listener, True)
+            with _explaining_errors(*listener.getsockname()[:2]):
+                listener.listen(connections.QUEUE)
+                port_guard.refuse_other_listeners(listener)  # a server that started at the same time
         await super().startup(sockets)
         for listener in sockets or ():
             listener.listen(connections.QUEUE)  # asyncio would use its limit for simultaneous accepts here
@@ -78,11 +81,12 @@ def serve(settings: Settings, role: Role, ready: Callable[[str], None], nodes: i
         stack.enter_context(_signals(servers))
         listener = stack.enter_context(_listening(settings))
         _log_to_file(settings.state_dir / f"{name}.log")
+        guards = stack.enter_context(port_guard.guarding(listener))
         if not (tls := _tls(settings)):
             _warn_if_open(listener)
         token = access_token(settings)
         address = _address(settings.host, listener, "https" if tls else "http")
-        control = stack.enter_context(bootstrap.running(settings, role, nodes, gpus_per_node))
+        control = stack.enter_context(bootstrap.running(settings, role, nodes, gpus_per_node, guards))
 
         def announce() -> None:
             stack.enter_context(
@@ -129,22 +133,28 @@ def _signals(servers: list[Server]) -> Iterator[None]:
 @contextmanager
 def _listening(settings: Settings) -> Iterator[socket.socket]:
     """Reserve the port. This happens first, so that a port in use is reported at once. Raises SettingsError."""
-    try:
+    with _explaining_errors(settings.host, settings.port):
         family, _, _, _, place = socket.getaddrinfo(settings.host, settings.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
         listener = socket.socket(family, socket.SOCK_STREAM)
         _share(listener, True)
         try:
-            listener.bind(place)
+            port_guard.bind_beside_guards(listener, place)
             _share(listener, False)  # otherwise another user could listen on this port before we do
         except OSError:
             listener.close()
             raise
-    except OSError as error:
-        raise SettingsError(
-            f"port: cannot listen on {settings.host}:{settings.port} ({error.strerror}); choose another with --port, or 0 for a free one"
-        ) from error
     with listener:
         yield listener
+
+
+@contextmanager
+def _explaining_errors(host: str, port: int) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise SettingsError(
+            f"port: cannot listen on {host}:{port} ({error.strerror}); choose another with --port, or 0 for a free one"
+        ) from error
 
 
 def _share(listener: socket.socket, shared: bool) -> None:

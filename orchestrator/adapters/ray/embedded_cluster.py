@@ -17,7 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from importlib.metadata import version
@@ -39,6 +39,7 @@ from workers.system.unix_users import of_other_users, remove_as
 _log = logging.getLogger(__name__)
 TRIES = 3  # on a busy machine; within START_S seconds
 STARTER = "orchestrator.adapters.ray.local_nodes"
+GUARD_MARK = "KEEPSTEP_PORT_GUARD"  # set on the process that holds the guards of the server's port
 LAST_CLUSTER = "last-cluster.json"  # the record of the cluster that was stopped last
 CERTIFICATE = "cluster.pem"  # not in /tmp, which gets cleaned: Ray reads it for each new connection
 RESTART_INTERVAL_S = 10.0  # at least, between restarts of lost nodes
@@ -161,10 +162,20 @@ def _raylets(cluster: Cluster) -> dict[int, psutil.Process]:
 
 
 class EmbeddedCluster:
-    """Implements connection.ClusterProvider with the cluster of a state folder. For the other arguments, see ``start``."""
+    """Implements connection.ClusterProvider with the cluster of a state folder.
 
-    def __init__(self, state_dir: Path, nodes: int | None = None, gpus_per_node: int | None = None, labels: Labels | None = None) -> None:
+    ``port_guards``: descriptors of sockets that stay open as long as the cluster's jobs may run. For the other arguments, see ``start``."""
+
+    def __init__(
+        self,
+        state_dir: Path,
+        nodes: int | None = None,
+        gpus_per_node: int | None = None,
+        labels: Labels | None = None,
+        port_guards: Sequence[int] = (),
+    ) -> None:
         self._state_dir, self._nodes, self._gpus, self._labels = state_dir, nodes, gpus_per_node, labels
+        self._port_guards = port_guards
         self.here: Mapping[str, str] = {}
         self._head: dict[str, psutil.Process] = {}
         self._raylets: dict[int, psutil.Process] = {}
@@ -185,6 +196,8 @@ class EmbeddedCluster:
             raise SettingsError("local_labels: the running cluster has other labels; leave the setting out, or first run `keepstep down`")
         self._nodes, self._gpus, self._head, self._raylets = cluster.nodes, cluster.gpus_per_node, head(cluster), _raylets(cluster)
         self.here = _variables(cluster)
+        if self._port_guards:
+            _hold_guards(cluster, self._port_guards)
         return cluster.address, cluster.ray_variables
 
     def restart_lost_nodes(self) -> None:
@@ -209,17 +222,42 @@ class EmbeddedCluster:
         return f"the processes of its head have ended ({', '.join(missing)})" if missing else None
 
 
+def _hold_guards(cluster: Cluster, guards: Sequence[int]) -> None:
+    """Keep these descriptors open in a process of the cluster, instead of the previous server's. Raises Unavailable."""
+    previous = _guard_holders(cluster)
+    try:
+        subprocess.check_call(
+            ["sh", "-c", "sleep infinity </dev/null >/dev/null 2>&1 &"],
+            pass_fds=guards,
+            cwd="/",
+            env={"PATH": os.environ.get("PATH", os.defpath), CLUSTER_MARK: cluster.id, GUARD_MARK: "1"},
+            start_new_session=True,
+        )
+    except (OSError, subprocess.CalledProcessError) as error:
+        raise Unavailable(f"port: cannot start the process that reserves it ({error})") from error
+    _kill(previous)
+
+
+def _guard_holders(cluster: Cluster) -> set[psutil.Process]:
+    return {process for process in _own_processes(cluster) if read_variable(process.pid, GUARD_MARK)}
+
+
+def _kill(processes: set[psutil.Process]) -> None:
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            process.kill()
+    psutil.wait_procs(processes, timeout=KILL_INTERVAL_S)
+
+
 def stop(state_dir: Path) -> bool:
     """End all processes of the cluster and remove its files, except for the record of its size. Returns False if there was no cluster."""
     cluster = _load(state_dir)
     if cluster is None:
         return False
+    holders = _guard_holders(cluster)
     # On SIGTERM, Ray's processes wait for each other. We need nothing from their shutdown, so we send SIGKILL.
-    while living := _processes(cluster.id):  # repeat: processes may have forked meanwhile
-        for process in living:
-            with suppress(psutil.NoSuchProcess):
-                process.kill()
-        psutil.wait_procs(living, timeout=KILL_INTERVAL_S)
+    while living := _processes(cluster.id) - holders:  # repeat: processes may have forked meanwhile
+        _kill(living)
     for record in temporary_files(cluster.id).glob("job-*"):
         if is_own_folder(temporary_files(cluster.id)) and is_own_folder(record):  # see ``record_group``
             sweep(record.name)  # its cgroup
@@ -227,6 +265,8 @@ def stop(state_dir: Path) -> bool:
     for uid, cgroup in memory_limits.warm_cgroups().items():
         if uid in uids:
             memory_limits.remove(cgroup)
+    while living := _processes(cluster.id):  # the holders end last, when no job can take the port
+        _kill(living)
     for mark in temporary_files(cluster.id).glob("job-*"):
         remove_home(mark.name)
     for folder in folders(cluster):

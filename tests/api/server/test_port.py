@@ -3,16 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import secrets
 import socket
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import product
 from pathlib import Path
 
 import pytest
 from fastapi import FastAPI
 
+from api.cli import doctor
 from api.server import connections
+from api.server.port_guard import guarding
 from api.server.serve import Server, _listening
+from keepstep.client.errors import SettingsError
+from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.settings import Settings, load
+from tests.cluster.conftest import wait_for
+from tests.users import NOBODY, needs_root
 
 
 @pytest.fixture
@@ -77,3 +87,57 @@ def test_small_answers_are_sent_without_delay(settings: Settings) -> None:
 
     with _listening(settings) as listener:
         assert asyncio.run(option_of_a_connection(listener))
+
+
+def open_to_jobs(port: int) -> set[str]:
+    """Return the addresses at which another user can listen."""
+    taken = set()
+    with ExitStack() as stack:
+        stack.callback(os.seteuid, 0)
+        os.seteuid(NOBODY)
+        for host, reuse_port in product(("127.0.0.1", "0.0.0.0", "::1", "::"), (False, True)):
+            family = socket.AF_INET6 if ":" in host else socket.AF_INET
+            with suppress(OSError), socket.create_server((host, port), family=family, reuse_port=reuse_port):
+                taken.add(host)
+    return taken
+
+
+@contextmanager
+def starting(settings: Settings) -> Iterator[socket.socket]:
+    with _listening(settings) as listener, guarding(listener) as guards:
+        embedded_cluster.EmbeddedCluster(settings.state_dir, port_guards=guards).open()
+        yield listener
+
+
+@needs_root
+def test_the_port_is_closed_to_jobs_until_their_cluster_ends(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = embedded_cluster.Cluster(secrets.token_hex(8), "127.0.0.1:1", "t", str(settings.state_dir / "ray"), 1)
+    embedded_cluster._save(settings.state_dir, cluster)
+    monkeypatch.setattr(embedded_cluster, "find", lambda _: cluster)
+    with socket.create_server((settings.host, settings.port)) as older_release:
+        asyncio.run(answer_once(older_release))
+    try:
+        for _ in range(2):
+            with starting(settings) as listener:
+                assert open_to_jobs(settings.port) == set()
+                assert asyncio.run(answer_once(listener)).startswith(b"HTTP/1.1 404")
+            assert open_to_jobs(settings.port) == set()
+        wait_for("one holder", lambda: len(embedded_cluster._guard_holders(cluster)) == 1, 5)
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection((settings.host, settings.port))
+        assert doctor._port(settings).endswith("is free")
+    finally:
+        embedded_cluster.stop(settings.state_dir)
+    wait_for("the port is free", lambda: settings.host in open_to_jobs(settings.port), 5)
+
+
+@needs_root
+@pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0"])
+def test_two_servers_never_share_a_port(settings: Settings, host: str) -> None:
+    other = settings.model_copy(update={"host": host})
+    with _listening(settings) as first, _listening(other) as simultaneous:
+        first.listen()
+        with pytest.raises(SettingsError, match="already in use"), _listening(other):
+            pass
+        with pytest.raises(SettingsError, match="already in use"):
+            asyncio.run(Server(connections.config(FastAPI()), pytest.fail).serve(sockets=[simultaneous]))
