@@ -94,6 +94,8 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     if not has_tls:
         raise CannotSwitch(f"{user.name} could intercept Ray's token, and so run programs as root; ask an admin to {TURN_ON_TLS}")
     roots_cache = cache.chosen_root()
+    with contextlib.suppress(OSError):  # most jobs need no cache
+        roots_cache.parent.mkdir(parents=True, exist_ok=True)  # or a job could come first, and own the folder above all caches
     home = None
     if user.uid is None:
         account = find_user(user.name)
@@ -162,6 +164,8 @@ def _check_rights(roots_cache: Path, job_folder: Path | None) -> None:
     """After the switch, raise CannotSwitch if the user has too few rights or too many. Raises OSError in an outage."""
     for folder in CODE_FOLDERS:
         _require_access(folder, MOVE_CODE)
+        if os.access(folder, os.W_OK):  # even with the sticky bit
+            raise CannotSwitch(f"that user could add code to {folder}; ask an admin to let only root write to Python and its packages")
         _forbid_replacing_in(folder)
     for folder in (roots_cache, SHM, TMP, LINKS):
         _forbid_replacing_in(folder.parent)
@@ -172,12 +176,17 @@ def _check_rights(roots_cache: Path, job_folder: Path | None) -> None:
 
 def _forbid_replacing_in(folder: Path) -> None:
     """Raise CannotSwitch if the user could replace what others keep in ``folder``. Root and other projects run code from there."""
-    folder = Path(os.path.realpath(folder))
-    for place in filter(os.path.exists, (folder, *folder.parents)):
+    for place in filter(os.path.exists, _list_folders_on_path(folder)):
         info = place.stat()
         if info.st_uid == os.getuid() or (os.access(place, os.W_OK) and not info.st_mode & stat.S_ISVTX):
             remedy = "ask an admin to make root its owner, and to run `chmod go-w` on it. For a shared folder, `chmod +t` is enough"
             raise CannotSwitch(f"that user could replace the code of others in {place}; {remedy}")
+
+
+def _list_folders_on_path(folder: Path) -> list[Path]:
+    """Return the folder and those above it, both before and behind its links."""
+    targets = [Path(os.path.realpath(written)) for written in (folder, *folder.parents)]
+    return sorted({place for target in targets for place in (target, *target.parents)})
 
 
 def _require_access(folder: Path, remedy: str) -> None:

@@ -25,11 +25,12 @@ pytestmark = [pytest.mark.slow, needs_root]
 UID, STRANGER = 54_321, 1
 MARK = "job-isolatetests.1.0@us"
 ISOLATES = f"""
-import json, os, sys
+import json, os, pathlib, sys
 from tests.workers.make import spec
 from workers.agent import isolation
 from workers.contract.group_spec import UnixUser
 isolation.STORAGE_PAUSES_S = (0,)
+isolation.CODE_FOLDERS += tuple(map(pathlib.Path, os.environ.get("MORE_CODE", "").split()))
 found = isolation.isolate(spec(unix_user=UnixUser("ks-vision", True, {UID}), storage_url=sys.argv[1]), *sys.argv[2:])
 path = os.environ["RAY_TLS_SERVER_CERT"]
 tls = dict(bundle=os.access(path, os.R_OK) and open(path).read(), is_writable=os.access(path, os.W_OK))
@@ -108,6 +109,24 @@ def test_a_job_that_could_swap_the_folders_of_others_is_refused(public: Path, se
     os.chown(scratch, *owners)
     found = run_isolate(public, **{setting: f"{scratch}/below/keepstep"})
     assert f"could replace the code of others in {scratch};" in found["problem"]
+
+
+def test_a_job_that_could_swap_a_link_to_the_cache_is_refused(public: Path) -> None:
+    scratch = public / "scratch"
+    scratch.mkdir()
+    scratch.chmod(0o777)
+    (scratch / "disk").symlink_to(public)
+    found = run_isolate(public, **{cache.ROOT: f"{scratch}/disk/cache"})
+    assert f"could replace the code of others in {scratch};" in found["problem"]
+
+
+def test_a_job_cannot_be_the_first_to_create_the_folder_above_the_caches(public: Path) -> None:
+    assert run_isolate(public, **{cache.ROOT: f"{public}/new/cache"})["problem"] is None
+    assert (public / "new").stat().st_uid == 0
+
+
+def test_a_job_that_could_add_a_module_to_python_is_refused(public: Path) -> None:
+    assert f"could add code to {public};" in run_isolate(public, MORE_CODE=str(public))["problem"]
 
 
 def test_root_moves_no_folder_whose_name_an_operator_chose(public: Path) -> None:
