@@ -128,6 +128,7 @@ PROMISES = {
         "keepstep/frameworks/test_foreign_state.py::test_an_imported_checkpoint_copies_no_file",
         "keepstep/frameworks/test_foreign_state.py::test_a_part_unpickles_code_only_from_the_state_of_its_own_job",
         "keepstep/frameworks/test_foreign_state.py::test_a_spawned_worker_unpickles_no_code_from_an_imported_checkpoint",
+        "workers/coordinator/test_checkpoint_listing.py::test_another_project_cannot_offer_a_later_step_than_the_chosen_one",
         "workers/agent/test_rank_environment.py::test_the_state_of_another_project_counts_as_imported",
     ],
     "Healthy nodes, from the failures of one project or user": [

@@ -112,6 +112,8 @@ def read_origin(origin: Origin) -> list[CheckpointRef]:
     storage_url, _, name = origin.url.rsplit("/", 2)
     named = parse_name(name)
     older = (c for c in catalog(storage_url) if named is None or age_key(c.step, c.attempt, c.generation) <= age_key(*named))
+    if origin.is_of_other_project:  # the ranks would trust a later step as the job's own
+        older = (c for c in older if c.step <= origin.step)
     return [_without_foreign(c, origin.job_id) for c in older]
 
 

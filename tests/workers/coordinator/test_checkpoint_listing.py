@@ -94,6 +94,14 @@ def test_a_retry_begins_with_what_another_job_has_left_until_it_has_its_own(tmp_
     assert sorted(path.name for path in tmp_path.iterdir()) == ["job-x"], "nothing was written where the other job is"
 
 
+def test_another_project_cannot_offer_a_later_step_than_the_chosen_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    places = ((20, 2, 5), (60, 1, 3), (10, 1, 3))
+    refs = [ref("/job-p/checkpoints/step-{:012d}.a{}.g{}".format(*at), "job-p", *at) for at in places]
+    monkeypatch.setattr(listings, "catalog", lambda url: refs)
+    origin = Origin("job-p", refs[0].url, 20, is_of_other_project=True)
+    assert [found.step for found in listings.read_origin(origin)] == [20, 10]
+
+
 def test_what_another_job_has_written_is_not_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     given = spec(storage_url=str(tmp_path))
     refs = [ref(f"/c/{step}", job, step, 1, 0) for step, job in ((30, "job-other"), (20, given.job_id))]
