@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
 
@@ -36,9 +36,8 @@ def explained(report: GroupReport, job: Job) -> GroupReport:
 def _why(incident: Incident, job: Job) -> str | None:
     lines = reversed(_MISSING.findall(incident.excerpt))
     paths = (path for line in lines for path in _paths(line, job.id))
-    for path in islice(paths, MAX_PATHS):
-        if (rule := find_ignore_rule(path, job.spec.left_out)) is not None:
-            return f"{path} was not uploaded: {rule}; {REMEDY}"
+    for path, rule in _match_rules(islice(paths, MAX_PATHS), job.spec.left_out):
+        return f"{path} was not uploaded: {rule}; {REMEDY}"
     if incident.cause == Cause.CANNOT_PREPARE:  # a package's build lacks the module, not the script
         return None
     if incident.kind is FailureClass.USER and (module := _MODULE.search(incident.evidence)):
@@ -49,10 +48,12 @@ def _why(incident: Incident, job: Job) -> str | None:
 
 def _paths(line: str, job_id: str) -> Iterator[str]:
     """Yield possible paths of the missing file, relative to the working directory. Unless Python names it, try every word of the line."""
-    for groups in _NAMED.findall(line) or _PATH.findall(line):
-        text = next(filter(None, groups)).rstrip(":.")
+    pattern = _NAMED if _NAMED.search(line) else _PATH
+    is_module = "No module named" in line
+    for match in pattern.finditer(line):
+        text = next(filter(None, match.groups())).rstrip(":.")
         path = posixpath.normpath(text.rpartition(f"/{job_id}/work/")[2])
-        if "No module named" in line:
+        if is_module:
             module = path.replace(".", "/")
             yield from (f"{module}.py", f"{module}/__init__.py")
         yield path
@@ -60,7 +61,18 @@ def _paths(line: str, job_id: str) -> Iterator[str]:
 
 def find_ignore_rule(path: str, left_out: Mapping[str, str]) -> str | None:
     """Return the rule that left out the file, the files of its type in that folder, or a folder above it."""
-    parts = path.split("/")
-    kind = "/".join([*parts[:-1], f"*{posixpath.splitext(path)[1]}"])
-    folders = sorted(name for name in left_out if name.endswith("/") and f"{path}/".startswith(name))
-    return next((left_out[name] for name in (path, kind, *folders) if name in left_out), None)
+    return dict(_match_rules([path], left_out)).get(path)
+
+
+def _match_rules(paths: Iterable[str], left_out: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield (path, rule) for each path that was left out. Others must cost little, because a job chooses both paths and rules."""
+    folders = tuple(sorted(name for name in left_out if name.endswith("/")))
+    for path in paths:
+        parent, slash, _ = path.rpartition("/")
+        kind = f"{parent}{slash}*{posixpath.splitext(path)[1]}"
+        if path in left_out:
+            yield path, left_out[path]
+        elif kind in left_out:
+            yield path, left_out[kind]
+        elif f"{path}/".startswith(folders):
+            yield path, next(left_out[name] for name in folders if f"{path}/".startswith(name))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import timeit
 from dataclasses import replace
 
 import pytest
@@ -84,3 +85,14 @@ def test_no_error_text_slows_down_the_reconciler(text: str) -> None:
     began = time.thread_time()
     explained(replace(crashed, incidents=crashed.incidents * KEPT_INCIDENTS), JOB)
     assert time.thread_time() - began < 1
+
+
+def test_many_ignore_rules_do_not_multiply_that_time() -> None:
+    crashed = failed("FileNotFoundError" + " a" * 100)
+    crashed = replace(crashed, incidents=crashed.incidents * KEPT_INCIDENTS)
+
+    def measure(rules: int) -> float:
+        ignoring = replace(JOB, spec=spec(left_out={f"x{number}/": "a rule" for number in range(rules)}))
+        return min(timeit.repeat(lambda: explained(crashed, ignoring), timer=time.thread_time, number=1))
+
+    assert measure(100) < 3 * measure(1)
