@@ -27,7 +27,7 @@ from keepstep.client.finding import TOKEN_FILE, record
 from keepstep.client.transport import trusted
 from keepstep.frameworks.registry import BASES, one_of
 from orchestrator import maintenance, state_folder
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import embedded_cluster, tls
 from orchestrator.adapters.ray.existing import check_reachable
 from orchestrator.adapters.storage import access
 from orchestrator.adapters.storage.access import inspect_isolation
@@ -39,6 +39,7 @@ from workers.checkpoint.storage import local_path, open_folder
 from workers.system import memory_limits
 from workers.system.private_files import OTHERS, is_open, ownership_problem, unsafe_above
 from workers.system.processes import SHM, TMP
+from workers.system.unix_users import TURN_ON_TLS
 
 GIB = 1024**3
 MIN_SHM = 1 * GIB
@@ -226,6 +227,8 @@ def _isolation(settings: Settings) -> str:
             raise Problem("the built-in cluster cannot switch to the Unix users of projects", "run `keepstep up` as root")
         if (problem := memory_limits.problem()) is not None:
             raise Problem(f"memory_gb is not enforced: {problem}", "let this process create cgroups")
+    elif tls.lacks_tls(settings.ray_address):
+        raise Problem(f"Ray does not use TLS, so jobs of these projects will fail: {', '.join(names)}", TURN_ON_TLS)
     return f"these projects have their own Unix users: {', '.join(names)}"
 
 

@@ -40,6 +40,11 @@ def prepare_process(head: str | None, own_address: str | None = None, bundle_pat
         _check_head_certificate(head, path)
 
 
+def lacks_tls(head: str) -> bool:
+    """Return whether the ``head`` (host:port) answers, but not with TLS."""
+    return _is_plain_answer(_try_handshake(head, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)))
+
+
 def _read_strong_token() -> str:
     remedy = f"Set RAY_AUTH_MODE=token and the same {TOKEN} on all machines. `openssl rand -hex 32` makes one"
     try:
@@ -65,8 +70,12 @@ def _check_head_certificate(address: str, bundle_path: Path) -> None:
         if error.verify_code in _HOST_MISMATCHES:
             raise Unavailable(f"ray: the head does not know itself as {address}. Use the address that `keepstep head` has printed")
         raise Unavailable(f"ray: the head at {address} has the certificate of another cluster. {TOKEN} must be the same as on the head")
-    if isinstance(error, ssl.SSLError | ConnectionResetError):
+    if _is_plain_answer(error):
         raise Unavailable(f"ray: the head at {address} does not answer with TLS. Start `keepstep head` with RAY_USE_TLS=1 too")
+
+
+def _is_plain_answer(error: OSError | None) -> bool:
+    return isinstance(error, ssl.SSLError | ConnectionResetError) and not isinstance(error, ssl.SSLCertVerificationError)
 
 
 def _try_handshake(address: str, context: ssl.SSLContext) -> OSError | None:

@@ -19,6 +19,7 @@ from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.access import UserRole
+from orchestrator.core.projects import Project
 from orchestrator.maintenance import upgrade_database
 from orchestrator.people.users import Users
 from orchestrator.settings import Settings, access_token, load, secrets_keys
@@ -162,3 +163,9 @@ def test_jobs_that_are_not_kept_apart_are_a_problem_once_a_user_may_submit(setti
     users.add("ann", UserRole.SUBMITTER, (), 1)
     engine.dispose()
     assert "Jobs of project default" in problems(settings)["isolation"]
+
+
+def test_unix_users_need_a_cluster_with_tls(settings: Settings, busy: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("orchestrator.maintenance.people", lambda _: ([Project("vision", unix_user="bin")], []))
+    monkeypatch.setattr("orchestrator.adapters.ray.tls.lacks_tls", lambda _: True)
+    assert "does not use TLS" in problems(load(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{busy}"))["isolation"]

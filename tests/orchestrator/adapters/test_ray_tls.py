@@ -86,6 +86,12 @@ def test_a_setting_that_differs_from_the_heads_is_named(tmp_path: Path, use_tls:
         tls.prepare_process(address, bundle_path=tmp_path / "node.pem")
 
 
+@pytest.mark.parametrize("role", ["the head", "no TLS"])
+def test_a_head_without_tls_is_recognized(tmp_path: Path, role: str) -> None:
+    with listen_as(role, tmp_path) as (address, _):
+        assert tls.lacks_tls(address) == (role == "no TLS")
+
+
 @pytest.mark.parametrize("setting", [{"RAY_AUTH_TOKEN": "hunter2"}, {"RAY_AUTH_MODE": "disabled"}])
 def test_no_certificate_comes_from_a_weak_token(setting: dict[str, str]) -> None:
     os.environ.update(setting)
