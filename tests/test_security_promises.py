@@ -29,6 +29,7 @@ PROMISES = {
     "The tokens and other projects, from a job with a Unix user": [
         "cluster/test_isolation.py::test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing",
         "workers/system/test_unix_users.py::test_no_link_can_make_it_read_its_own_memory",
+        "workers/system/test_unix_users.py::test_the_programs_that_it_starts_inherit_no_file_of_root",
         "api/people/test_job_rights.py::test_a_link_into_the_jobs_own_mounts_leads_to_no_other_files",
         "workers/agent/test_isolate.py::test_logins_never_come_from_a_planted_home",
         "workers/agent/test_isolate.py::test_a_job_that_could_swap_the_folders_of_others_is_refused",

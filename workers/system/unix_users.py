@@ -134,6 +134,7 @@ def switch_to(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> No
     uid, gid = account.pw_uid, account.pw_gid
     token_file = find_token_file()
     _leave_terminal()
+    _close_descriptors_on_exec()
     os.chdir("/")
     os.setgroups([*os.getgrouplist(account.pw_name, gid), *more_groups])
     os.setresgid(gid, gid, gid)
@@ -155,6 +156,14 @@ def _leave_terminal() -> None:
         os.dup2(nothing.fileno(), 0)
     with contextlib.suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
         fcntl.ioctl(terminal, termios.TIOCNOTTY)
+
+
+def _close_descriptors_on_exec() -> None:
+    """Keep what Ray has opened as root, such as its logs, from the programs that libraries start. uvloop does not close it for them."""
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        if descriptor > 2:
+            with contextlib.suppress(OSError):  # closed meanwhile
+                os.set_inheritable(descriptor, False)
 
 
 def _replace_logins(account: pwd.struct_passwd) -> None:

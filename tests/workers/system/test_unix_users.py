@@ -58,6 +58,14 @@ def test_the_programs_that_it_starts_cannot_reach_the_terminal_of_root() -> None
 
 
 @needs_root
+def test_the_programs_that_it_starts_inherit_no_file_of_root() -> None:
+    with tempfile.TemporaryFile() as log:
+        probe = f"test -f /proc/self/fd/{log.fileno()} || echo closed"
+        command = switch_and_run(f"subprocess.run({probe!r}, shell=True, close_fds=False)")  # as uvloop starts them
+        assert subprocess.check_output(command, pass_fds=[log.fileno()], text=True) == "closed\n"
+
+
+@needs_root
 @pytest.mark.parametrize(("mode", "refused"), [(0o600, False), (0o644, True)])
 def test_it_refuses_a_user_who_can_read_the_file_with_the_token(mode: int, refused: bool) -> None:
     with tempfile.NamedTemporaryFile(dir="/tmp") as token:
