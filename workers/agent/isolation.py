@@ -19,7 +19,7 @@ from workers.system import memory_limits
 from workers.system.memory_limits import LauncherCgroups
 from workers.system.private_files import claim_folder, make_private
 from workers.system.processes import LINKS, SHM, TMP, USERS_TMP, make_folders, record_group
-from workers.system.ray_token import derive_key, is_token_required, read_token
+from workers.system.ray_token import derive_key, read_token
 from workers.system.unix_users import (
     CODE_FOLDERS,
     MOVE_CODE,
@@ -127,7 +127,7 @@ def _leave_machine_certificate() -> bool:
     """Change to a certificate that a job may see. Return False if Ray does not use KeepStep's certificates. Raises OSError."""
     from workers.system import ray_tls  # workers without a Unix user save the time and memory of this import
 
-    if not (is_token_required() and ray_tls.uses_authority_of(read_token())):
+    if not ray_tls.uses_derived_authority():
         return False
     ray_tls.use_client_certificate(read_token())
     return True

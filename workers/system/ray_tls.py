@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from workers.system.private_files import private_file
-from workers.system.ray_token import derive_key
+from workers.system.ray_token import derive_key, is_token_required, read_token
 
 USE_TLS = "RAY_USE_TLS"
 AUTHORITY_FILE = "RAY_TLS_CA_CERT"
@@ -46,12 +46,12 @@ def needs_certificate() -> bool:
     return is_enabled() and not any(os.environ.get(name) for name in FILE_VARIABLES)
 
 
-def uses_authority_of(token: str) -> bool:
-    """Return whether this process's Ray uses TLS with the authority that is derived from ``token``. Raises OSError."""
-    if not is_enabled():
+def uses_derived_authority() -> bool:
+    """Return whether this process's Ray uses TLS with the authority that is derived from its token. Raises OSError."""
+    if not (is_enabled() and is_token_required()):
         return False
     trusted = x509.load_pem_x509_certificates(Path(os.environ[AUTHORITY_FILE]).read_bytes())
-    return trusted[-1].public_key() == _authority_key(token).public_key()
+    return trusted[-1].public_key() == _authority_key(read_token()).public_key()
 
 
 def own_hosts() -> set[str]:

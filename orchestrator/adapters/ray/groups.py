@@ -26,6 +26,7 @@ from keepstep.frameworks.registry import base_of
 from orchestrator.adapters.ray.orphans import Orphans
 from orchestrator.adapters.ray.session import answer
 from orchestrator.adapters.ray.sweeps import Sweeps
+from orchestrator.adapters.ray.tls import check_certificates_for_unix_user
 from orchestrator.core.model import GroupView, Presence
 from orchestrator.errors import LeaseLost, Unavailable
 from workers.agent.address import NodeGone
@@ -126,6 +127,8 @@ class RayGroups:
         return found | _keys(name for name in names if _keys([name]) - found and _is_ours(name))
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
+        if spec.unix_user and not spec.unix_user.optional:
+            check_certificates_for_unix_user()
         warm = base_of(spec.framework) in self._warm
         answer(lambda: self._create(replace(spec, warm=warm), secrets, fence), 10.0 + NODE_S * len(spec.nodes))
 

@@ -11,6 +11,7 @@ from orchestrator.adapters.ray.existing import split_address
 from orchestrator.errors import Unavailable
 from workers.system import ray_tls
 from workers.system.ray_token import TOKEN, is_token_required, read_token
+from workers.system.unix_users import TURN_ON_TLS
 
 HANDSHAKE_S = 5.0
 MIN_TOKEN_LENGTH = 32  # a certificate lets everyone test guesses offline
@@ -38,6 +39,12 @@ def prepare_process(head: str | None, own_address: str | None = None, bundle_pat
     os.environ.update(ray_tls.variables_for(path))
     if head:
         _check_head_certificate(head, path)
+
+
+def check_certificates_for_unix_user() -> None:
+    """Raise Unavailable if Ray uses an operator's certificates. A coordinator that cannot read them could not even report its refusal."""
+    if ray_tls.is_enabled() and not ray_tls.uses_derived_authority():
+        raise Unavailable(f"the job's project runs as a Unix user, which needs KeepStep's certificates; ask an admin to {TURN_ON_TLS}")
 
 
 def lacks_tls(head: str) -> bool:

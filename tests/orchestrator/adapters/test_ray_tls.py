@@ -103,3 +103,11 @@ def test_an_operators_own_certificates_stay() -> None:
     os.environ["RAY_TLS_CA_CERT"] = "/etc/ca.pem"
     tls.prepare_process("127.0.0.1:1")
     assert os.environ["RAY_TLS_CA_CERT"] == "/etc/ca.pem"
+
+
+def test_unix_users_need_the_certificates_that_come_from_the_token(tmp_path: Path) -> None:
+    tls.prepare_process(None, bundle_path=tmp_path / "node.pem")
+    tls.check_certificates_for_unix_user()
+    ray_tls.write_bundle(tmp_path / "node.pem", ray_tls.issue_bundle("of an operator"))
+    with pytest.raises(Unavailable, match="without RAY_TLS_"):
+        tls.check_certificates_for_unix_user()
