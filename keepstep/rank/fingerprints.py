@@ -6,6 +6,7 @@ fingerprints. Each has a hash, which shows whether two states differ, and a coun
 
 from __future__ import annotations
 
+import array
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -13,6 +14,7 @@ from enum import StrEnum
 from functools import cache
 from typing import Any, NamedTuple
 
+from keepstep.protocol.status_page import MAX_STEP
 from keepstep.snapshot.tree import Packed, is_array, is_torch
 
 MARK = "keepstep-fingerprints "
@@ -21,6 +23,8 @@ BUCKETS = 16  # numbers in a sketch; distances between sketches are off by about
 CHUNK = 1 << 16  # elements
 MAX_PATHS = 200  # per part; further values share one fingerprint
 LARGEST = 1e100  # stands for NaN and infinity in a sketch
+MAX_FINGERPRINTS = 2_000_000  # of a trial; 64 ranks with 60 paths write 384,000 in 100 steps
+LONGEST_LINE = 4 * LINE_BYTES  # that is read; a single long path can exceed LINE_BYTES
 _VARIABLE = re.compile(r"[0-9]+|\{.*\}")  # in keys: numbers, and the settings by which Lightning names a callback
 
 
@@ -47,6 +51,10 @@ class Fingerprint(NamedTuple):
 
 
 State = dict[Entry, Fingerprint]
+
+
+class TooManyFingerprints(Exception):
+    """A trial logged more than a study compares."""
 
 
 def fingerprints(trees: Iterable[tuple[str, Any]], metrics: Mapping[str, float], folders: Sequence[str]) -> State:
@@ -139,7 +147,7 @@ class _Sum:
         self._count += len(values)
 
     def result(self) -> Fingerprint:
-        sketch = [float(f"{number:.10g}") for number in self._sketch[: self._count]]
+        sketch = array.array("d", [float(f"{number:.10g}") for number in self._sketch[: self._count]])
         return Fingerprint(self._hash.hexdigest(), sketch, next(iter(self._values)) if len(self._values) == 1 else None)
 
 
@@ -167,7 +175,7 @@ def to_lines(step: int, state: State) -> Iterator[str]:
     """Yield log lines of at most LINE_BYTES. Each has the step, the number of entries in all lines, and some of the entries."""
     batches: list[list[str]] = [[]]
     for entry, fingerprint in state.items():
-        text = json.dumps([*entry, *fingerprint], separators=(",", ":"))
+        text = json.dumps([*entry, *fingerprint], separators=(",", ":"), default=list)
         if sum(len(each) + 1 for each in (*batches[-1], text)) > LINE_BYTES - 100:
             batches.append([])
         batches[-1].append(text)
@@ -175,16 +183,32 @@ def to_lines(step: int, state: State) -> Iterator[str]:
         yield f"{MARK}[{step},{len(state)},[{','.join(batch)}]]\n"
 
 
-def from_log(log: str) -> dict[int, State]:
-    """Return the states in the log of one rank and generation, by step. Leave out steps whose lines are damaged or missing."""
+def from_log(log: str, limit: int = MAX_FINGERPRINTS) -> dict[int, State]:
+    """Return the states in the log of one rank and generation, by step. Leave out steps whose lines are damaged or missing.
+
+    Raises TooManyFingerprints if it has more than ``limit`` of them, or of their lines."""
+    if log.count(MARK) > limit:
+        raise TooManyFingerprints
     states: dict[int, State] = {}
     sizes: dict[int, int] = {}
     decoder = json.JSONDecoder()
     for text in log.split(MARK)[1:]:
         try:
-            (step, size, rows), _ = decoder.raw_decode(text)
-            states.setdefault(step, {}).update({Entry(path, Kind(kind)): Fingerprint(*rest) for path, kind, *rest in rows})
-            sizes[step] = size
-        except (ValueError, TypeError):
+            (step, size, rows), _ = decoder.raw_decode(text[:LONGEST_LINE])
+            state = dict(_read_row(*row) for row in rows)
+        except (ValueError, TypeError, OverflowError, RecursionError):
             continue
+        limit -= len(state)
+        if limit < 0:
+            raise TooManyFingerprints
+        if type(step) is int and type(size) is int and 0 <= step <= MAX_STEP:
+            states.setdefault(step, {}).update(state)
+            sizes[step] = size
     return {step: states[step] for step, size in sizes.items() if len(states[step]) == size}
+
+
+def _read_row(path: Any, kind: Any, digest: Any, sketch: Any, value: Any) -> tuple[Entry, Fingerprint]:
+    """Check the types, because the script can write anything into its log."""
+    if not (isinstance(path, str) and isinstance(digest, str) and isinstance(value, str | None) and len(sketch) <= BUCKETS):
+        raise ValueError("not a fingerprint")
+    return Entry(path, Kind(kind)), Fingerprint(digest, array.array("d", sketch), value)

@@ -53,14 +53,15 @@ class Measurements:
         store = self._store
         trial = Trial(job, store.last_timed_attempt(job.id) or store.attempt(job.id, job.attempt), self.curve(job, metric))
         events: list[Event] = store.events(job.id, MOST_EVENTS, None)[0]
+        logs, truncated = self._logs(trial)
         return replace(
             trial, totals=self._costs.sum(Selection(job_ids=[job.id])), events=events, incidents=store.brief_incidents(job.id),
-            checkpoint=next(iter(store.checkpoints(job.id, 1, None)[0]), None), logs=self._logs(trial),
+            checkpoint=next(iter(store.checkpoints(job.id, 1, None)[0]), None), logs=logs, logs_truncated=truncated,
             gpu_types=self._costs.gpu_types(job.id),
         )  # fmt: skip
 
-    def _logs(self, trial: Trial) -> dict[tuple[int, int], str]:
-        """Return the start of each log of rank 0. With fingerprints, return those of all ranks that train."""
+    def _logs(self, trial: Trial) -> tuple[dict[tuple[int, int], str], bool]:
+        """Return the start of each log of rank 0, and whether they reach the limit. With fingerprints, read all ranks that train."""
         whole = trial.job.spec.trial is not None and trial.job.spec.trial.fingerprints
         store, left, logs = LogStore(self._folder_of(trial.job)), FINGERPRINT_BYTES if whole else LOG_BYTES, {}
         wanted = {rank.rank for rank in trial.ranks} if whole else {0}
@@ -69,4 +70,4 @@ class Measurements:
                 if rank in wanted:
                     data = read(parts, None, left).data
                     logs[generation, rank], left = data.decode(errors="replace"), left - len(data)
-        return logs
+        return logs, left <= 0

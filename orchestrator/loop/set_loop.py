@@ -80,24 +80,30 @@ class _Conclusions:
     """The decisions about studies whose trials have ended. Those of one user run one at a time."""
 
     def __init__(self) -> None:
-        self._calls: dict[str, futures.Future[Decision]] = {}
+        self._calls: dict[str, tuple[object, futures.Future[Decision]]] = {}
         self._user_locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
 
     def keep_only(self, job_ids: Collection[str]) -> None:
         self._calls = {job_id: call for job_id, call in self._calls.items() if job_id in job_ids}
 
-    def get(self, job: Job, conclude: Callable[[], Decision]) -> Decision | None:
-        """Return the decision once, or None until it is there. If the study has changed meanwhile, saving it raises Conflict."""
+    def get(self, job: Job, inputs: object, conclude: Callable[[], Decision]) -> Decision | None:
+        """Return the decision for ``inputs``, or None until it is there. Only new inputs start a new call, even after an error."""
         lock = self._user_locks[job.user]
 
         def run() -> Decision:
             with lock:
                 return conclude()
 
-        if job.id not in self._calls:
-            self._calls[job.id] = start_thread(run)
-            futures.wait([self._calls[job.id]], READ_S)
-        return self._calls.pop(job.id).result() if self._calls[job.id].done() else None
+        used, call = self._calls.get(job.id, (None, None))
+        if call is None or (call.done() and used != inputs):
+            used, call = inputs, start_thread(run)
+            self._calls[job.id] = used, call
+            futures.wait([call], READ_S)
+        if used != inputs or not call.done():
+            return None
+        if error := call.exception():
+            raise RuntimeError("the conclusion failed") from error  # raising it again in each pass would grow its traceback
+        return call.result()
 
 
 class SetLoop:
@@ -156,9 +162,11 @@ class SetLoop:
 
     def _advance(self, job: Job, parents: Mapping[str, Parent], projects: Mapping[str, Project], fence: int) -> None:
         roster, now = self._observe(job), self._clock.now()
-        decide_set = partial(decide, job, roster, parents, hold(job, {}, projects, now), now)
+        held = hold(job, {}, projects, now)
+        decide_set = partial(decide, job, roster, parents, held, now)
+        inputs = (job.version, held, roster.counts, set(roster.trials), roster.problem)
         concludes = roster.trials and not roster.active
-        decision = self._conclusions.get(job, decide_set) if concludes else decide_set()
+        decision = self._conclusions.get(job, inputs, decide_set) if concludes else decide_set()
         if decision is None:
             return
         decided, moves = decision

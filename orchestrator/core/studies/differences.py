@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import math
 import re
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import zip_longest
+from functools import cached_property
+from itertools import accumulate, groupby, zip_longest
 
-from keepstep.rank.fingerprints import Entry, Fingerprint, Kind, State
+from keepstep.rank.fingerprints import MAX_FINGERPRINTS, Entry, Fingerprint, Kind, State, TooManyFingerprints
 
 States = dict[tuple[int, int], State]  # by (step, rank)
 
@@ -30,6 +32,7 @@ SOON, SOON_FACTOR, LATER_FACTOR = 10, 5.0, 50.0  # allowed multiples of the nois
 JUMP = 4.0  # a value that is off by this many usual steps did not just follow another one
 NEGLIGIBLE = 0.1  # of a usual step
 COARSE = 0.05  # relative; two noisy runs may agree on a coarse value, such as an accuracy, by chance
+MAX_SERIES = 200_000  # paths, added up over the ranks
 
 
 @dataclass(frozen=True)
@@ -47,7 +50,7 @@ class Difference:
 
 @dataclass(frozen=True)
 class Runs:
-    """``resumed``: the steps from which ``disturbed`` continued."""
+    """``resumed``: the steps from which ``disturbed`` continued, in ascending order."""
 
     undisturbed: States
     repeated: States
@@ -74,7 +77,7 @@ class _Series:
             {step: states[step, rank].get(entry) for step in steps} for states in (runs.undisturbed, runs.repeated, runs.disturbed)
         )
         self.differs_at = [step for step in steps if not _same(self.expected[step], self.found[step])]
-        calm = min(runs.resumed, default=math.inf)
+        calm = runs.resumed[0] if runs.resumed else math.inf
         noisy = {step for step in steps if not _same(self.expected[step], self.repeated[step])}
         self.noisy_from = min(noisy | {step for step in self.differs_at if step <= calm}, default=None)
         self.is_loss = entry.kind is Kind.METRIC and "loss" in entry.path.lower()
@@ -117,19 +120,32 @@ class _Series:
         return None
 
     def _stands_out(self, step: int) -> bool:
-        restart = max((each for each in self._resumed if each < step), default=None)
-        if restart is None:
+        restarts = bisect_left(self._resumed, step)
+        if not restarts:
             return False
+        restart = self._resumed[restarts - 1]
         floor = NEGLIGIBLE * self.usual_move(step)
         if step == restart + 1:  # noise adds up over time, so a single move shows much more than the distance
             usual = [self._veer(self.repeated, each) for each in range(step - NEARBY, step + NEARBY + 1)]
             usual += [self._veer(self.found, each) for each in range(step - NEARBY, step)]
             if self._veer(self.found, step) > max(SOON_FACTOR * max(usual), floor):
                 return True
-        between = [_distance(self.expected[each], self.repeated[each]) for each in self.steps if each <= step + NEARBY]
-        before = [_distance(self.expected[each], self.found[each]) for each in self.steps if each <= restart]
+        between = self._farthest_repeated[bisect_right(self.steps, step + NEARBY)]
+        before = self._farthest_found[bisect_right(self.steps, restart)]
         factor = SOON_FACTOR if step <= restart + SOON else LATER_FACTOR
-        return self.deviation(step) > max(factor * max(between + before), floor)
+        return self.deviation(step) > max(factor * max(between, before), floor)
+
+    @cached_property
+    def _farthest_repeated(self) -> list[float]:
+        return self._accumulate_distances(self.repeated)
+
+    @cached_property
+    def _farthest_found(self) -> list[float]:
+        return self._accumulate_distances(self.found)
+
+    def _accumulate_distances(self, run: Mapping[int, Fingerprint | None]) -> list[float]:
+        """Return, at index n, the largest distance from the undisturbed run within the first n steps."""
+        return list(accumulate((_distance(self.expected[step], run[step]) for step in self.steps), max, initial=0.0))
 
     def _veer(self, run: Mapping[int, Fingerprint | None], step: int) -> float:
         """Return how much the move of a step differs from that in the undisturbed run."""
@@ -140,13 +156,13 @@ class _Series:
 
 
 def find_differences(runs: Runs) -> Findings:
-    """Compare the steps that all runs have."""
+    """Compare the steps that all runs have. Raises TooManyFingerprints."""
     series = list(_all_series(runs))
     has_weights = any(each.entry.kind is Kind.ARRAY for each in series)
     training = [each for each in series if (each.trains if has_weights else not each.is_clock)]
     noise = [(each.noisy_from, each) for each in training if each.noisy_from is not None]
     series = [each for each in series if each.differs_at or each.noisy_from is not None]
-    ignored = [each for each in series if each.is_clock or (not noise and each.noisy_from is not None)]
+    ignored = {each for each in series if each.is_clock or (not noise and each.noisy_from is not None)}
     judged = [each for each in series if each not in ignored and each.differs_at]
     starts = {each: step for each in judged if (step := each.leaves_noise_at() if noise else each.differs_at[0]) is not None}
     direct = [step for each, step in starts.items() if not INDIRECT.match(each.entry.path)]
@@ -156,16 +172,21 @@ def find_differences(runs: Runs) -> Findings:
         suspects = [each for each, start in starts.items() if start <= step and step in each.differs_at]
         first = [each.at(step) for each in sorted(suspects, key=lambda each: _suspicion(each, step), reverse=True)]
     else:
-        ignored += starts
+        ignored.update(starts)
     noisy = min(noise, key=lambda pair: pair[0], default=None)
     return Findings(first, noisy and noisy[1].at(noisy[0]), sorted({each.entry.path for each in ignored}))
 
 
 def _all_series(runs: Runs) -> Iterable[_Series]:
-    common = sorted(runs.undisturbed.keys() & runs.repeated.keys() & runs.disturbed.keys())
-    for rank in sorted({rank for _, rank in common}):
-        steps = [step for step, each in common if each == rank]
+    common = runs.undisturbed.keys() & runs.repeated.keys() & runs.disturbed.keys()
+    series = values = 0
+    for rank, places in groupby(sorted((rank, step) for step, rank in common), key=lambda place: place[0]):
+        steps = [step for _, step in places]
         entries = dict.fromkeys(entry for run in (runs.undisturbed, runs.disturbed) for step in steps for entry in run[step, rank])
+        series += len(entries)
+        values += len(entries) * len(steps)  # a path that only one step has takes room in all
+        if series > MAX_SERIES or values > MAX_FINGERPRINTS:
+            raise TooManyFingerprints
         yield from (_Series(runs, rank, entry, steps) for entry in entries)
 
 

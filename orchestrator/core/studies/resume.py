@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import cached_property
 from itertools import pairwise
 from typing import Literal
 
 from keepstep.client.answers import Findings
-from keepstep.rank.fingerprints import Kind, from_log
+from keepstep.rank.fingerprints import MAX_FINGERPRINTS, Kind, TooManyFingerprints, from_log
 from keepstep.reasons import WARNINGS, EventReason, Reason, mark_source
 from orchestrator.core import job_warnings
 from orchestrator.core.sets.findings import findings, table
@@ -23,6 +24,7 @@ Verdict = Literal["exact", "close", "differs", "unknown"]
 ONLY_A_RISK = ("may not resume bit for bit", "reads the epoch again", "unless you seed each one")
 SCRIPT_FAILED = (Reason.USER_ERROR, Reason.NO_PROGRESS)
 SHOWN = 20  # paths
+LISTED = 10_000  # differences, and ignored paths, in an answer
 
 
 @dataclass(frozen=True)
@@ -42,7 +44,7 @@ class Trace:
     warnings: tuple[TrialWarning, ...] = ()
     events: frozenset[str] = frozenset()
 
-    @property
+    @cached_property
     def steps(self) -> range:
         steps = [step for step, _ in self.states]
         return range(min(steps), max(steps) + 1) if steps else range(0)
@@ -50,7 +52,7 @@ class Trace:
 
 @dataclass(frozen=True)
 class Answer:
-    """``step``, ``part`` and ``rank`` say where the first difference is. ``differences``: all at that step, the likely cause first.
+    """``step``, ``part`` and ``rank`` say where the first difference is. ``differences``: those at that step, the likely cause first.
     ``ignored``: paths that differ without an effect on training."""
 
     verdict: Verdict
@@ -68,7 +70,10 @@ def planned(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
 
 
 def conclude(trials: Trials) -> Findings:
-    answer = _answer(trials)
+    try:
+        answer = _answer(trials)
+    except TooManyFingerprints:
+        answer = Answer("unknown", "The trials logged more than KeepStep can compare. Lower --steps, use fewer ranks, or print less.")
     paths = [[path, "differs"] for path in dict.fromkeys(each.path for each in answer.differences)]
     paths += [[path, "differs, without an effect"] for path in answer.ignored]
     return findings(
@@ -96,6 +101,8 @@ def _outcome(trial: Trial) -> Trace | Answer:
     job, said = trial.job, job_warnings.distinct([event for event in trial.events if event.reason in WARNINGS])
     warnings = [TrialWarning(event.reason, event.message) for event in said]
     if (problem := trial.failure) is None:
+        if trial.logs_truncated:
+            raise TooManyFingerprints
         return read_trace(trial.logs, warnings, [event.reason for event in trial.events])
     if job.spec.trial and job.spec.trial.pauses and job.generation > 0 and job.reason in SCRIPT_FAILED:
         return Answer("differs", f"The script fails after a restart. {problem}", warnings=warnings)
@@ -103,11 +110,13 @@ def _outcome(trial: Trial) -> Trace | Answer:
 
 
 def read_trace(logs: Mapping[tuple[int, int], str], warnings: Iterable[TrialWarning] = (), events: Iterable[str] = ()) -> Trace:
-    """Read logs by (generation, rank). Of a repeated step, the last run counts."""
+    """Read logs by (generation, rank). Of a repeated step, the last run counts. Raises TooManyFingerprints."""
     states: States = {}
     first_steps: dict[int, int] = {}
+    left = MAX_FINGERPRINTS
     for (generation, rank), log in sorted(logs.items()):
-        for step, state in from_log(log).items():
+        for step, state in from_log(log, left).items():
+            left -= max(1, len(state))
             states[step, rank] = state
             first_steps.setdefault(generation, step)
     return Trace(states, tuple(step - 1 for step in list(first_steps.values())[1:]), tuple(warnings), frozenset(events))
@@ -162,9 +171,9 @@ def judge(undisturbed: Trace, disturbed: Trace, repeated: Trace | None = None) -
     warnings = tuple(dict.fromkeys((*undisturbed.warnings, *disturbed.warnings)))
     if problem := _gap(disturbed) or (repeated and _gap(repeated)):
         return Answer("unknown", problem, warnings=warnings)
-    found = find_differences(Runs(undisturbed.states, (repeated or undisturbed).states, disturbed.states, disturbed.resumed))
+    found = find_differences(Runs(undisturbed.states, (repeated or undisturbed).states, disturbed.states, sorted(disturbed.resumed)))
     if found.first:
-        answer = _blame(found.first, disturbed)
+        answer = _blame(found.first[:LISTED], disturbed)
     elif other := _other_length(undisturbed, disturbed, repeated or undisturbed) or _lost_state(disturbed) or _not_resumed(disturbed):
         answer = other
     elif found.noise is None:
@@ -172,7 +181,7 @@ def judge(undisturbed: Trace, disturbed: Trace, repeated: Trace | None = None) -
         answer = Answer("exact", f"Training is identical up to step {disturbed.steps[-1]}, with {after}.")
     else:
         answer = _close(found.noise, disturbed)
-    return replace(answer, ignored=found.ignored, warnings=warnings)
+    return replace(answer, ignored=found.ignored[:LISTED], warnings=warnings)
 
 
 def _blame(differences: Sequence[Difference], disturbed: Trace) -> Answer:

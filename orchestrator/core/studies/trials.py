@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from statistics import fmean, median
 from typing import Any, NamedTuple
 
@@ -77,6 +78,7 @@ class Trial:
     checkpoint: Checkpoint | None = None
     logs: Mapping[tuple[int, int], str] = field(default_factory=dict)
     gpu_types: frozenset[str] = frozenset()
+    logs_truncated: bool = False
 
     @property
     def ranks(self) -> list[RankReport]:
@@ -92,7 +94,7 @@ class Trial:
         """Of rank 0."""
         return "".join(text for (_, rank), text in sorted(self.logs.items()) if rank == 0)
 
-    @property
+    @cached_property
     def facts(self) -> TrialFacts:
         return read_facts(self.log)
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import threading
+import time
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +13,8 @@ from orchestrator.core.sets.findings import findings
 from orchestrator.core.states import JobState
 from orchestrator.core.studies import resume, rule
 from orchestrator.core.studies.trials import Trials
+from orchestrator.loop.set_loop import _Conclusions
+from tests.orchestrator import make
 from tests.orchestrator.sets.conftest import Lab
 
 
@@ -31,3 +35,37 @@ def test_a_slow_conclusion_delays_neither_a_sweep_nor_a_cancel(lab: Lab, monkeyp
     assert lab.until(cancelled).state is JobState.CANCELLED
     may_end.set()
     assert lab.until(kept).message == "done"
+
+
+def test_a_suspended_study_does_not_conclude_again_and_again(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    began, may_end = threading.Event(), threading.Event()
+
+    def conclude(trials: Trials) -> Findings:
+        trials.run("undisturbed")
+        began.set()
+        assert may_end.wait(20)
+        trials.run("repeated")
+        return findings("exact", "done")
+
+    monkeypatch.setitem(rule.KINDS, "resume", rule.Kind(resume.planned, conclude))
+    study = lab.submit(command=["train", "3"], study={"kind": "resume"})
+    lab.until(study, lambda _: began.is_set())
+    lab.service.suspend(study.id)
+    may_end.set()
+    assert lab.until(study, lambda job: job.state is JobState.SUSPENDED).set_state.started == 1
+    began.clear()
+    lab.until(study, lambda _: began.is_set())  # once more, because saving the state has changed the study
+    began.clear()
+    lab.look(5)
+    assert not began.is_set()
+    lab.service.resume(study.id)
+    assert lab.until(study).message == "done"
+
+
+def test_a_decision_for_other_inputs_is_dropped() -> None:
+    conclusions, job, may_end = _Conclusions(), make.job(), threading.Event()
+    assert conclusions.get(job, "held", Mock(side_effect=may_end.wait)) is None
+    may_end.set()
+    while (decision := conclusions.get(job, "free", Mock(return_value="new"))) is None:
+        time.sleep(0.01)
+    assert decision == "new"
