@@ -24,7 +24,6 @@ from workers.system.unix_users import (
     CODE_FOLDERS,
     MOVE_CODE,
     MOVE_STORAGE,
-    NOBODY,
     TURN_ON_TLS,
     CannotSwitch,
     check_ray,
@@ -32,6 +31,7 @@ from workers.system.unix_users import (
     find_user,
     hand_over,
     make_account,
+    make_nobody,
     of_user,
     switch_to,
 )
@@ -71,7 +71,7 @@ def isolate(spec: GroupSpec, mark: str | None = None) -> Isolation:
             problem += ". Root must be able to write in the storage. In a container, project_uids must be among its ids"
     if os.geteuid() == 0:
         with contextlib.suppress(OSError, CannotSwitch):
-            switch_to(NOBODY)  # even a refused job has paths that this process would open
+            switch_to(make_nobody())  # even a refused job has paths that this process would open
     return Isolation(problem, key=os.urandom(32), is_transient=is_transient)
 
 

@@ -35,7 +35,6 @@ OF_ROOT = (
 )  # fmt: skip
 OF_INDEXES = ("UV_", "PIP_")  # they stay, or builds would take packages of the same names from the public index
 LOGINS = {"AWS_CONFIG_FILE": ".aws/config", "AWS_SHARED_CREDENTIALS_FILE": ".aws/credentials", "CLOUDSDK_CONFIG": ".config/gcloud"}
-NOBODY = pwd.struct_passwd(("nobody", "x", 65534, NO_GROUP, "", "/nonexistent", ""))
 DEVICES = ("nvidia*", "kfd", "dri/renderD*", "infiniband/uverbs*", "infiniband/rdma_cm")  # below /dev
 # Modules are imported on first use, and ranks run this Python.
 CODE_FOLDERS = (Path(os.__file__).parent, Path(sys.prefix), Path(__file__).parent)
@@ -100,6 +99,11 @@ def make_account(name: str, uid: int, home: Path) -> pwd.struct_passwd:
             remedy = "ask an admin to give the project a `--unix-user`, and to set project_uids to a free range"
             raise CannotSwitch(f"its id {uid} belongs to the {kind} {holder} on this machine; {remedy}")
     return pwd.struct_passwd((name, "x", uid, uid, "", str(home), "/bin/sh"))
+
+
+def make_nobody() -> pwd.struct_passwd:
+    """Return an account without rights. As a constant, it would make Python 3.11 print a SystemError at exit."""
+    return pwd.struct_passwd(("nobody", "x", 65534, NO_GROUP, "", "/nonexistent", ""))
 
 
 def device_groups(folder: Path = Path("/dev")) -> set[int]:
