@@ -17,6 +17,7 @@ import psutil
 
 log = logging.getLogger(__name__)
 WILDCARDS = {"0.0.0.0", "::"}
+IP_FREEBIND = 15  # Linux: bind to an address that this machine lacks
 
 
 def bind_beside_guards(listener: socket.socket, place: tuple[object, ...]) -> None:
@@ -52,12 +53,13 @@ def guarding(listener: socket.socket) -> Iterator[list[int]]:
                 _bind_guard(guard, (host, port))
                 guards.append(guard.fileno())
             except OSError as error:
-                if error.errno == errno.EADDRINUSE:  # otherwise, this machine lacks the address
+                if error.errno == errno.EADDRINUSE:  # otherwise, this machine lacks IPv6
                     log.warning("another program has port %d of %s, and gets the tokens that clients send there", port, host)
         yield guards
 
 
 def _bind_guard(guard: socket.socket, place: tuple[str, int]) -> None:
+    guard.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, True)  # many containers lack ::1, but a job could still listen at ::
     guard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, True)
     try:
         guard.bind(place)  # if all sockets of a port bind with SO_REUSEADDR, the kernel may skip its check for later ones

@@ -16,7 +16,7 @@ from fastapi import FastAPI
 
 from api.cli import doctor
 from api.server import connections
-from api.server.port_guard import guarding
+from api.server.port_guard import _bind_guard, guarding
 from api.server.serve import Server, _listening
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray import embedded_cluster
@@ -129,6 +129,14 @@ def test_the_port_is_closed_to_jobs_until_their_cluster_ends(settings: Settings,
     finally:
         embedded_cluster.stop(settings.state_dir)
     wait_for("the port is free", lambda: settings.host in open_to_jobs(settings.port), 5)
+
+
+@needs_root
+def test_a_guard_holds_even_if_the_machine_lacks_its_address(settings: Settings) -> None:
+    """A job that listens at :: would keep the server from starting again."""
+    with socket.socket(socket.AF_INET6) as guard:
+        _bind_guard(guard, ("2001:db8::1", settings.port))
+        assert "::" not in open_to_jobs(settings.port)
 
 
 @needs_root
