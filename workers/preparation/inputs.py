@@ -146,6 +146,7 @@ def _stamp(folder: Path) -> str:
 
 
 def _copy(preparation: Preparation, given: InputSpec, source: Source, listing: Listing, folder: Path) -> None:
+    check_paths(listing)  # the record proves nothing, because others can write it
     total = _total(listing)
     preparation.cache.evict(total)
     if (free := shutil.disk_usage(folder).free) < total:
