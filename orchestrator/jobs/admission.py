@@ -22,7 +22,6 @@ from workers.checkpoint.storage import local_path
 
 # Other protocols of fsspec can wrap a local path. Its drivers skip a second scheme, so that would hide the bucket from our checks.
 PLAIN_URL = re.compile(r"(s3a?|gc?s|az|abfss?|hf)://(?!.*://)[^?#]*")
-WEB = ("http://", "https://")  # only for inputs, which the nodes fetch. The server must not: it could be sent to its own network
 
 
 def admit(spec: JobSpec, projects: Mapping[str, Project], queries: JobQueries, closed: Sequence[str]) -> JobSpec:
@@ -32,8 +31,6 @@ def admit(spec: JobSpec, projects: Mapping[str, Project], queries: JobQueries, c
     if not queries.principal.may(Permission.ADMINISTER):
         foreign = [path for other in projects.values() if other is not project for path in other.paths]
         for field, url in _places(spec):
-            if field.startswith("inputs.") and url.startswith(WEB) and "::" not in url and not project.paths:
-                continue
             if problem := _out_of_bounds(url, project, closed, foreign, queries):
                 problems.append(FieldError(field, problem))
             elif field == "checkpoint.storage" and not _in_paths(url, project):
