@@ -89,7 +89,6 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         roles=spec.roles.by_rank if spec.roles else (),
         runtime=None if spec.runtime is None else _section(RuntimeSpec, spec.runtime),
         inputs=tuple(_input(name, source, job.chain, roots) for name, source in spec.inputs.items()),
-        parent_url=None if job.parent is None else storage_url(job.parent, spec, roots),
     )
 
 

@@ -59,16 +59,41 @@ class ProjectUsers:
         return UnixUser(f"keepstep-{uid}", gets_folder, uid, optional)
 
     def with_user(self, spec: GroupSpec) -> GroupSpec:
-        """Return the spec with its job's Unix user, and let that user read the job's code and uploads."""
+        """Return the spec with its job's Unix user and its parent's folder, and let that user read the job's code and uploads."""
         job = self._find_job(spec.job_id)
         if job is None:
             raise Unavailable(f"job {spec.job_id} was deleted")
+        spec = self._limit_trust(spec, job)
         user = self.choose_user(job)
         if user is None:
             return spec
         if not user.optional:
             self._share_code(spec)
         return replace(spec, unix_user=replace(user, earlier_folders=self._earlier_folders(spec, job)))
+
+    def _limit_trust(self, spec: GroupSpec, job: Job) -> GroupSpec:
+        """Keep the job from taking code from another user. A job's folder names its image and packages, and may hold pickles."""
+        origin = spec.origin
+        if origin and origin.job_id and not self._find_trusted_job(origin.job_id, job.project):
+            origin = replace(origin, is_of_other_project=True)
+        return replace(spec, origin=origin, parent_url=self._find_parent_folder(job))
+
+    def _find_parent_folder(self, job: Job) -> str | None:
+        parent = self._find_trusted_job(job.parent, job.project)
+        if parent is None:
+            return None
+        starts_there = job.origin is not None and job.origin.job_id == parent.id
+        if parent.spec.checkpoint.storage != job.spec.checkpoint.storage and not starts_there:
+            return None  # the old storage may be why it failed
+        return self._roots.folder_of(parent)
+
+    def _find_trusted_job(self, job_id: str | None, project: str) -> Job | None:
+        """Return a job, unless its folder belongs to the Unix user of another project."""
+        source = self._find_job(job_id)
+        if source is None or source.project == project:
+            return source
+        other = self._store.projects.all().get(source.project)
+        return source if other and other.uid is None and other.unix_user is None else None
 
     def _has_other_authors(self, job: Job, project: Project) -> bool:
         """Return whether someone other than an admin may run jobs in the project, or has submitted this job or one that it retries."""

@@ -8,13 +8,17 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
+from orchestrator.core.group_spec import group_spec
 from orchestrator.core.model import Event, Job
+from orchestrator.core.states import JobState
 from orchestrator.jobs.service import new_job_id
 from orchestrator.people.project_users import ProjectUsers
 from orchestrator.settings import load
 from tests.api.conftest import Running
 from tests.api.people.conftest import Team
-from workers.contract.group_spec import UnixUser
+from tests.api.server_state import change_job, store_checkpoints
+from tests.orchestrator.make import attempt
+from workers.contract.group_spec import GroupSpec, UnixUser
 
 
 def list_uids(server: Running) -> dict[str, int | None]:
@@ -29,6 +33,16 @@ def store_job(server: Running, **fields: str) -> Job:
 
 def choose_user(server: Running, job: Job) -> UnixUser | None:
     return ProjectUsers(server.control.store, server.control.roots, range(5000, 5001)).choose_user(job)
+
+
+def retry_job(server: Running, job_id: str, changes: dict[str, str]) -> GroupSpec:
+    """End a job and retry it. Return what the nodes get for the retry."""
+    control = server.control
+    change_job(server, job_id, state=JobState.FAILED)
+    answer = server.http.post(f"/api/v1/jobs/{job_id}/retry", json={"set": changes})
+    retry = control.service.job(answer.raise_for_status().json()["id"])
+    spec = group_spec(retry, attempt(), control.roots)
+    return ProjectUsers(control.store, control.roots, range(5000, 5001)).with_user(spec)
 
 
 def test_admins_and_viewers_change_nothing(team: Team) -> None:
@@ -54,6 +68,29 @@ def test_the_code_of_a_removed_user_gets_a_uid_whoever_runs_it_and_wherever(serv
     first = store_job(server, user="removed", project="old")
     retry = store_job(server, parent=first.id)
     assert choose_user(server, store_job(server, **{link: retry.id})).uid == 5000
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_trusted"), [("vision", "default", False), ("vision", "vision", True), ("default", "vision", True)]
+)
+def test_a_retry_takes_no_code_from_the_user_of_another_project(team: Team, old: str, new: str, is_trusted: bool) -> None:
+    """Every member can change the image, the packages and the pickles in the folder of an admin's job."""
+    team.add("ann", "submitter", "vision")
+    first = team.server.submit(project=old)["id"]
+    store_checkpoints(team.server, first, [10], 1)
+    retry = retry_job(team.server, first, {"project": new})
+    assert (retry.parent_url is not None) == is_trusted
+    assert retry.origin.is_of_other_project != is_trusted
+    assert retry_job(team.server, retry.job_id, {}).origin == retry.origin
+
+
+@pytest.mark.parametrize("steps", [[], [10]])
+def test_a_retry_does_not_look_for_its_original_in_a_new_storage(server: Running, tmp_path: Path, steps: list[int]) -> None:
+    """Another user could create a folder of that name."""
+    first = server.submit()["id"]
+    store_checkpoints(server, first, steps, 1)
+    retry = retry_job(server, first, {"checkpoint.storage": str(tmp_path / "scratch")})
+    assert retry.parent_url == (f"{server.control.roots.jobs}/{first}" if steps else None)
 
 
 def test_a_job_is_refused_when_no_uid_is_left(server: Running) -> None:
