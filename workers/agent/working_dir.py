@@ -17,11 +17,10 @@ from workers.files.tree import locate, walk
 from workers.preparation.bundle import unpack
 from workers.preparation.context import CannotPrepare, UnusableJob
 from workers.system.descriptors import path_of
-from workers.system.private_files import make_private, make_storage_folder, owner
+from workers.system.private_files import explain_planted, make_private, make_storage_folder
 from workers.system.processes import USERS_TMP
 from workers.system.unix_users import own
 
-SQUASHED_ROOT = 65534  # whom NFS makes the owner of root's files
 PLACEHOLDERS = (".gitkeep", ".gitignore", ".keep")  # they only make git keep a folder
 
 
@@ -42,7 +41,8 @@ def prepare(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iter
         if local_path(storage_url) is None:
             make_private(home.parent)
         _make_home(home, storage_url)
-        _refuse_planted(home)
+        if planted := explain_planted(home):
+            raise UnusableJob(f"{planted}; choose another storage")
         folder = LocalFolder(home)
         if folder.stat("work") is None:
             _unpack_work(folder, bundle_url, outputs)
@@ -80,15 +80,6 @@ def _make_home(home: Path, storage_url: str) -> None:
         if local_path(storage_url) is not None and (refusal := explain_refusal(storage_url, error)):
             raise StorageRefused(refusal) from error
         raise
-
-
-def _refuse_planted(home: Path) -> None:
-    """Where all users can write, another one may have made the job's folder first, with code of their own."""
-    trusted = (os.geteuid(), 0, SQUASHED_ROOT) if os.geteuid() == 0 else (os.geteuid(), 0)
-    above = home.parent.resolve()
-    if opened := [folder for folder in (above, *above.parents) if folder.stat().st_mode & 0o002]:
-        for folder in (folder for folder in (home, *[above] * (above in opened)) if folder.lstat().st_uid not in trusted):
-            raise UnusableJob(f"all users can write in {opened[0]}, and {folder} belongs to {owner(folder)}; choose another storage")
 
 
 def _clear_outputs(code: LocalFolder, outputs: Iterable[str]) -> None:

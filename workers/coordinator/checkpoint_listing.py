@@ -16,12 +16,14 @@ from workers.checkpoint.catalog import CheckpointRef, catalog, ever_committed, g
 from workers.checkpoint.outcome import FINAL_OUTCOMES, read_outcome, write_outcome
 from workers.checkpoint.owner import Fenced, FolderOwner, claim
 from workers.checkpoint.refusal import explain_refusal
+from workers.checkpoint.storage import local_path
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Origin, RunEnded
 from workers.policy.accounting import timesheet
 from workers.policy.group import Group, Stage
 from workers.system.background import in_thread
+from workers.system.private_files import explain_planted
 
 _log = logging.getLogger(__name__)
 READ_S = 30.0  # list again after this long without an answer
@@ -106,15 +108,28 @@ def found_in(listed: Iterable[CheckpointRef]) -> tuple[CheckpointFound, ...]:
 
 
 def read_origin(origin: Origin) -> list[CheckpointRef]:
-    """Return the checkpoint that the job starts from, then older ones in case it is damaged. Raises OSError."""
+    """Return the checkpoint that the job starts from, then older ones in case it is damaged. Raises Fenced, OSError."""
     if not origin.job_id:
         return [imported(origin.url, origin.step)]
     storage_url, _, name = origin.url.rsplit("/", 2)
+    try:
+        _refuse_planted(origin, storage_url)
+    except FileNotFoundError:
+        return []
     named = parse_name(name)
     older = (c for c in catalog(storage_url) if named is None or age_key(c.step, c.attempt, c.generation) <= age_key(*named))
     if origin.is_of_other_project:  # the ranks would trust a later step as the job's own
         older = (c for c in older if c.step <= origin.step)
     return [_without_foreign(c, origin.job_id) for c in older]
+
+
+def _refuse_planted(origin: Origin, storage_url: str) -> None:
+    """Raise Fenced if the ranks would trust a checkpoint that another user has made."""
+    folder = local_path(storage_url)
+    if folder is None or origin.is_of_other_project:
+        return
+    if planted := explain_planted(folder):
+        raise Fenced(f"cannot start from {origin.source}: {planted}; submit a new job with another storage")
 
 
 def _without_foreign(found: CheckpointRef, job_id: str) -> CheckpointRef:

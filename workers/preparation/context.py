@@ -20,11 +20,12 @@ from functools import cached_property
 from pathlib import Path
 
 from keepstep.rank.mask import Mask
-from workers.checkpoint.storage import open_folder
+from workers.checkpoint.storage import local_path, open_folder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.names import PREPARATION_LOGS
 from workers.preparation.cache import ROOT, Entry, NodeCache
 from workers.system.background import start_thread
+from workers.system.private_files import explain_planted
 
 LOG_BYTES = 1 << 20  # the end is kept
 CHECK_S = 0.1
@@ -63,6 +64,17 @@ class Preparation:
     @cached_property
     def cache(self) -> NodeCache:
         return NodeCache.of_this_node()
+
+    def find_parent_url(self) -> str | None:
+        """Return the folder of the job that this one retries, unless it is gone, closed to us, or planted. Raises OSError."""
+        url = self.spec.parent_url
+        if url is None or (folder := local_path(url)) is None:
+            return url
+        with contextlib.suppress(FileNotFoundError, PermissionError):
+            if explain_planted(folder) is None:
+                os.stat(f"{folder}/.")  # a project's user cannot enter the folder of root's job
+                return url
+        return None
 
     @contextlib.contextmanager
     def working(self) -> Iterator[None]:

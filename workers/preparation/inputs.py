@@ -114,7 +114,7 @@ def _record(job_url: str, given: InputSpec) -> Listing | None:
 
 
 def _compare_with_parent(preparation: Preparation, given: InputSpec, listing: Listing) -> None:
-    parent_url = preparation.spec.parent_url
+    parent_url = preparation.find_parent_url()
     if parent_url and (before := _record(parent_url, given)) and (changed := difference(before, listing)):
         text = f"inputs.{given.name} differs from that of {parent_url.rpartition('/')[2]}: {changed}. This retry uses the new data"
         preparation.log(text)

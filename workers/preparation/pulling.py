@@ -39,7 +39,8 @@ class Images:
         """Return what the engine calls the job's image, and the id of its content."""
         spec = self.preparation.spec
         if (pin := _stored(spec.storage_url)) is None:
-            earlier = None if spec.parent_url is None else _stored(spec.parent_url)
+            parent_url = self.preparation.find_parent_url()
+            earlier = None if parent_url is None else _stored(parent_url)
             pin = earlier if earlier is not None and earlier.name == name else self._newest(name)
             open_folder(spec.storage_url).create(PIN, json.dumps(vars(pin)).encode())
             pin = _stored(spec.storage_url)

@@ -68,7 +68,8 @@ def _wait_for_lock(preparation: Preparation) -> Lock | None:
 
 def _recent_or_new(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, interpreter: Interpreter) -> Lock:
     spec = preparation.spec
-    earlier = None if spec.parent_url is None else _stored(spec.parent_url)
+    parent_url = preparation.find_parent_url()
+    earlier = None if parent_url is None else _stored(parent_url)
     if spec.parent_url is not None and earlier is None:
         preparation.log("the job that this one retries has no lock, so the versions are chosen again")
     asked = (runtime, spec.framework, spec.bundle_url if runtime.reads_code else None, uv.secrets, sorted(uv.variables.items()), earlier)

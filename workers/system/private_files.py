@@ -17,6 +17,7 @@ from pathlib import Path
 OTHERS, STRANGERS = 0o077, 0o007  # all but the owner; all but the owner and the group
 ROOTS_PREFIX = "keepstep-0"  # of root's folders in /dev/shm, /tmp and /var/tmp
 CLAIM_TRIES = 100
+SQUASHED_ROOT = 65534  # whom NFS makes the owner of root's files
 _AT_FDCWD, _RENAME_NOREPLACE, _RENAME_EXCHANGE = -100, 1, 2  # from renameat2(2), which Python does not offer
 
 
@@ -97,6 +98,19 @@ def ownership_problem(folder: Path) -> tuple[str, str] | None:
 def _explain_ownership(folder: Path) -> tuple[str, str]:
     what = "is not a folder" if is_own(folder) else f"belongs to {owner(folder)}"
     return f"{folder} {what}, so KeepStep cannot keep private files there", f"run `sudo rm -r {folder}`"
+
+
+def explain_planted(job_folder: Path) -> str | None:
+    """Return why another user may have made a job's folder, with code of their own; None if it is safe.
+
+    Raises OSError. After FileNotFoundError, don't look again: that user could make the folder meanwhile."""
+    trusted = (os.geteuid(), 0, SQUASHED_ROOT) if os.geteuid() == 0 else (os.geteuid(), 0)
+    above = job_folder.parent.resolve()
+    if opened := [folder for folder in (above, *above.parents) if folder.stat().st_mode & 0o002]:
+        for folder in (job_folder, above) if above in opened else (job_folder,):
+            if folder.lstat().st_uid not in trusted:
+                return f"all users can write in {opened[0]}, and {folder} belongs to {owner(folder)}"
+    return None
 
 
 def make_storage_folder(folder: Path) -> None:

@@ -79,6 +79,7 @@ def ref(url: str, job_id: str, step: int, attempt: int, generation: int) -> Chec
 
 def test_a_retry_begins_with_what_another_job_has_left_until_it_has_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own, theirs = str(tmp_path / "job-x"), str(tmp_path / "job-p")
+    Path(theirs).mkdir()
     name = "checkpoints/step-{:012d}.a{}.g{}"
     kept = {theirs: [ref(f"{theirs}/{name.format(*at)}", "job-p", *at) for at in ((20, 2, 5), (60, 1, 3), (40, 1, 3))]}
     monkeypatch.setattr(listings, "catalog", lambda url: kept.get(url, []))
@@ -91,7 +92,7 @@ def test_a_retry_begins_with_what_another_job_has_left_until_it_has_its_own(tmp_
     assert found(60, 1, 3) == [60, 40]
     kept[own] = [ref(f"{own}/{name.format(61, 1, 0)}", "job-x", 61, 1, 0)]
     assert found(20, 2, 5) == [61]
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["job-x"], "nothing was written where the other job is"
+    assert not any(Path(theirs).iterdir()), "nothing was written where the other job is"
 
 
 def test_another_project_cannot_offer_a_later_step_than_the_chosen_one(monkeypatch: pytest.MonkeyPatch) -> None:
