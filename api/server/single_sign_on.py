@@ -5,6 +5,7 @@ The provider only proves an email address. What its owner may do is in KeepStep'
 
 from __future__ import annotations
 
+import asyncio
 import os
 import ssl
 from typing import Any
@@ -15,6 +16,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from api.server import connections
 from api.server.auth import SINGLE_SIGN_ON
 from keepstep.client.transport import CERTIFICATES
 from orchestrator.errors import Unavailable
@@ -45,6 +47,7 @@ class Provider:
         assert settings.oidc_issuer
         assert settings.oidc_client_secret
         self._public_url, self._trusts_email = settings.public_url, settings.oidc_trust_email
+        self._slots = asyncio.Semaphore(connections.most() // 2)
         self._client = OAuth().register(
             "provider",
             client_id=settings.oidc_client_id,
@@ -52,6 +55,12 @@ class Provider:
             server_metadata_url=f"{settings.oidc_issuer.rstrip('/')}/.well-known/openid-configuration",
             client_kwargs={"scope": "openid email", "code_challenge_method": "S256", "timeout": ANSWER_S, "verify": _load_authorities()},
         )
+
+    def slot(self) -> asyncio.Semaphore:
+        """Return the context for ``begin`` and ``email``. Each may hold a socket long after its client has left. Raises Unavailable."""
+        if self._slots.locked():
+            raise Unavailable("too many sign-ins are waiting for the identity provider; try again, or sign in with a token")
+        return self._slots
 
     async def begin(self, request: Request) -> Response:
         """Send the browser to the provider. Raises Unavailable."""

@@ -69,7 +69,8 @@ async def sign_in(request: Request) -> Response:
 async def to_provider(request: Request, next: str = HOME) -> Response:
     provider = _provider(request)
     request.session["next"] = destination(next)
-    return await provider.begin(request)
+    async with provider.slot():
+        return await provider.begin(request)
 
 
 @public.get(f"{auth.SINGLE_SIGN_ON}/callback")
@@ -77,7 +78,8 @@ async def from_provider(request: Request) -> Response:
     provider, known = _provider(request), credentials.of(request)
     wanted = request.session.pop("next", HOME)
     try:
-        email = await provider.email(request)
+        async with provider.slot():
+            email = await provider.email(request)
         if (principal := await credentials.LOOKUPS.ask(known.users.sign_in, email, SINGLE_SIGN_ON_S)) is None:
             raise single_sign_on.NotSignedIn(f"KeepStep has no user {email[:200]}; ask an admin to add you")
     except single_sign_on.NotSignedIn as error:

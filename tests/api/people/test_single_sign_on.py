@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 import threading
 from collections.abc import Iterator
@@ -128,3 +129,20 @@ def test_the_server_serves_tls_and_clients_check_it(tmp_path: Path, monkeypatch:
         finally:
             server.should_exit = True
             thread.join(60)
+
+
+def test_abandoned_sign_ins_cannot_take_all_file_descriptors(tmp_path: Path, upgraded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+    monkeypatch.setattr(connections, "most", lambda: 8)
+    with ExitStack() as stack:
+        silent = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        silent.settimeout(30)
+        issuer = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        provider = Provider(load(tmp_path, oidc_issuer=issuer, oidc_client_id="keepstep", oidc_client_secret="secret"))
+        server = stack.enter_context(serving(tmp_path, upgraded, NoCluster(), provider))
+        for _ in range(4):
+            with socket.create_connection(("127.0.0.1", server.http.base_url.port or 0)) as stranger:
+                stranger.sendall(b"GET /login/sso HTTP/1.1\r\nHost: a\r\n\r\n")
+                stack.enter_context(silent.accept()[0])
+        for path in ("/login/sso", "/login/sso/callback"):
+            assert "many sign-ins are waiting" in server.http.get(path).text
