@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated
@@ -18,6 +19,7 @@ from keepstep.client.errors import BadInput
 if TYPE_CHECKING:
     from keepstep.client.answers import ChangedUser, User
 
+REMOTE_HTTP = re.compile(r"http://(?!(localhost|127[\d.]+|\[::1\])([:/]|$))", re.IGNORECASE)
 user = typer.Typer(help="Add, change and remove users. Only for admins.", no_args_is_help=True, rich_markup_mode=None)
 token = typer.Typer(help="Create, list and revoke tokens.", no_args_is_help=True, rich_markup_mode=None)
 UserName = Annotated[str, typer.Argument(metavar="NAME", help="The user's name. For single sign-on, use the email address.")]
@@ -39,6 +41,8 @@ def login(
     """
     if not (address := (server or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/")):
         raise BadInput("URL: is missing; run `keepstep login https://your-server`")
+    if REMOTE_HTTP.match(address) and not as_json:
+        show.remark("warning: with http://, your token crosses the network in clear. Ask your admin for an https:// address")
     secret = (secret or (typer.prompt("Token", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.readline())).strip()
     if not secret or not secret.isascii() or not secret.isprintable():
         raise BadInput("token: is missing or has invalid characters; paste the whole token that your admin gave you")

@@ -70,7 +70,9 @@ def test_from_an_empty_server_to_a_user_who_has_logged_in(team: Team, tmp_path: 
     assert "limit: 1 is below the quota" in keepstep("project", "set", "vision", "--limit", "1").stderr
     token = as_json("user", "add", "ann", "--role", "submitter", "--project", "vision")["token"]
     laptop = {"KEEPSTEP_SERVER": "", "KEEPSTEP_TOKEN": "", "KEEPSTEP_STATE_DIR": str(tmp_path / "laptop")}
-    assert keepstep("login", team.server.address, "--token", "ks_wrong", **laptop).returncode == 2
+    refused = keepstep("login", team.server.address, "--token", "ks_wrong", **laptop)
+    assert (refused.returncode, "in clear" in refused.stderr) == (2, False)
+    assert "in clear" in keepstep("login", "http://other.invalid", "--token", " ", **laptop).stderr
     assert as_json("login", team.server.address, "--token", token, **laptop)["name"] == "ann"
     assert stat.S_IMODE((tmp_path / "laptop" / "login.json").stat().st_mode) == 0o600
     assert [one["user"] for one in as_json("token", "list", **laptop)["items"]] == ["ann"]
