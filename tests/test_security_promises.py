@@ -105,6 +105,7 @@ PROMISES = {
         "api/people/test_project_users.py::test_the_code_of_a_removed_user_gets_a_uid_whoever_runs_it_and_wherever",
         "api/people/test_project_users.py::test_a_retry_takes_no_code_from_the_user_of_another_project",
         "workers/preparation/test_planted_parent.py::test_a_stranger_cannot_choose_the_image",
+        "workers/preparation/test_images.py::test_the_owner_of_an_input_cannot_mount_code_into_the_image",
         "workers/system/test_unix_users.py::test_the_programs_that_it_starts_cannot_reach_the_terminal_of_root",
     ],
     "The server, from people whose rights have ended": [

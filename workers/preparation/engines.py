@@ -40,12 +40,15 @@ class Engine:
     user: Sequence[int]
     limits: Sequence[str]
 
-    def command(self, image: str, python: str, mounts: Mapping[str, bool], devices: Sequence[str]) -> list[str]:
+    def command(self, image: str, python: str, mounts: Mapping[str, bool], devices: Sequence[str], inputs: Mapping[str, str]) -> list[str]:
         """Return the command that starts ``python`` in a new container. ``mounts``: whether each of the node's paths is writable.
 
+        ``inputs``: the node's path for each read-only destination.
         The container sees all GPUs. As outside, the job's variables choose among them."""
         bind = "--bind" if self.name == APPTAINER else "--volume"
-        options = [f"{bind}={path}:{path}:{'rw' if writable else 'ro'}" for path, writable in sorted(mounts.items())]
+        binds = {destination: f"{source}:{destination}:ro" for destination, source in inputs.items()}
+        binds |= {path: f"{path}:{path}:{'rw' if writable else 'ro'}" for path, writable in mounts.items()}
+        options = [f"{bind}={binds[destination]}" for destination in sorted(binds)]
         options += [option for device in devices for option in _DEVICES[self.name][device]]
         if self.name == APPTAINER:
             own = ["--cleanenv", "--no-privs", "--no-mount=home,cwd", "--pwd=/"]

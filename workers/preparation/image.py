@@ -28,6 +28,7 @@ from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import engines
 from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
 from workers.preparation.engines import APPTAINER, ENGINE, ENGINES, OPTIONS, Engine
+from workers.preparation.input_mounts import list_input_mounts
 from workers.preparation.interpreter import OLDEST, Interpreter
 from workers.preparation.pulling import Images
 from workers.preparation.uv import index_variables
@@ -99,9 +100,11 @@ def open_image(preparation: Preparation, runtime: RuntimeSpec) -> ImagePython:
         raise UnusableJob(f"runtime.image: {path} in the image is Python {python.minor}, but KeepStep needs 3.11 or newer")
     if runtime.python is not None and not python.has_version(runtime.python):
         raise UnusableJob(f"runtime.python: the job needs {runtime.python}, but the image has {python.minor}; remove runtime.python")
-    mounts = _mounts(preparation)
-    hidden = engines.hidden_variables(preparation.env, variables, [*preparation.spec.env, *preparation.secrets], mounts)
-    container = Container(engine.command(image, path, mounts, _devices(preparation)), env, hidden)
+    mounts, inputs = _mounts(preparation), list_input_mounts(preparation.spec.inputs)
+    if odd := [path for path in (*mounts, *inputs.values(), *inputs) if set(path) & set(":,")]:
+        raise CannotPrepare(f"runtime.image: no container can mount {odd[0]}, because that path has a colon or a comma")
+    hidden = engines.hidden_variables(preparation.env, variables, [*preparation.spec.env, *preparation.secrets], [*mounts, *inputs])
+    container = Container(engine.command(image, path, mounts, _devices(preparation), inputs), env, hidden)
     return replace(python, prefix=container.prefix(preparation.tmp / ".container.json"))
 
 
@@ -113,14 +116,9 @@ def _mounts(preparation: Preparation) -> dict[str, bool]:
     read_only = [Path(keepstep.__file__).parent, find_uv_bin(), "/etc/uv", *of_indexes]
     if spec.inputs:  # they are prepared later, but only a path that exists can be mounted
         make_private(own(LINKS))
-        # Uploads are copied. Their paths permit reading them, and all users see the engine's command line.
-        in_place = [local_path(given.url) for given in spec.inputs if given.kind != "upload"]
-        read_only += [own(LINKS), *filter(None, in_place)]
+        read_only.append(own(LINKS))
     found = dict.fromkeys(map(str, read_only), False) | dict.fromkeys(map(str, writable), True)
-    mounts = {form: mode for path, mode in found.items() if os.path.isabs(path) and os.path.exists(path) for form in _forms(path)}
-    if odd := [path for path in mounts if set(path) & set(":,")]:
-        raise CannotPrepare(f"runtime.image: no container can mount {odd[0]}, because that path has a colon or a comma")
-    return mounts
+    return {form: mode for path, mode in found.items() if os.path.isabs(path) and os.path.exists(path) for form in _forms(path)}
 
 
 def _forms(path: str) -> set[str]:
@@ -158,7 +156,7 @@ def _describe(images: Images, runtime: RuntimeSpec, image: str, folder: Path) ->
     preparation.begin("reading its image")
     candidates = ("python3", "python") if runtime.venv is None else (f"{runtime.venv}/bin/python",)
     for python in candidates:
-        command = images.engine.command(image, python, {str(folder): True}, ())
+        command = images.engine.command(image, python, {str(folder): True}, (), {})
         code, output = preparation.run([*command, "-c", _DESCRIBE, str(folder)], preparation.tmp, images.env, quiet=True)
         if code == 0:
             return

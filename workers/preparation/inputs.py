@@ -1,7 +1,7 @@
 """Makes a job's inputs appear under inputs/NAME, and refuses data that differs from that of the job's first start.
 
     <job's folder>/inputs/NAME.json.gz    the record: names, sizes and versions at the first start
-    <work>/inputs/NAME                    a link to the data itself if it has a path, else to LINKS/<job>.NAME
+    <work>/inputs/NAME                    a link to the data or its mount in a container if it has a path, else to LINKS/<job>.NAME
     LINKS/<job>.NAME                      a link to <cache>/input-<key>-<number>/files
 
 All nodes may share the working directory, but each has its own cache, at any path. LINKS has the same path on all of them.
@@ -30,6 +30,7 @@ from workers.checkpoint.storage import LocalFolder, Untrusted, open_folder
 from workers.contract.group_spec import InputSpec
 from workers.preparation.cache import ROOT, set_writable
 from workers.preparation.context import CHECK_S, CannotPrepare, ChangedInput, Preparation, UnusableJob
+from workers.preparation.input_mounts import path_in_container
 from workers.preparation.listing import Listing, decode, difference, encode
 from workers.preparation.sources import Source, Task, source_of
 from workers.system.background import start_thread
@@ -65,8 +66,10 @@ def _prepare(preparation: Preparation, given: InputSpec, place: Path, is_first: 
         _compare_with_parent(preparation, given, listing)
     data = source.in_place or _cached(preparation, given, source, listing)
     preparation.log(f"inputs/{given.name} has {len(listing)} files, {_size(_total(listing))}, in {data.resolve()}")
+    runtime = preparation.spec.runtime
+    target = path_in_container(given.name, data) if source.in_place and runtime and runtime.image else data
     try:
-        _link(place / data.name if data.is_file() else place, data)
+        _link(place / data.name if data.is_file() else place, target)
     except (FileExistsError, IsADirectoryError, NotADirectoryError, Untrusted) as error:
         raise UnusableJob(f"the job's code has its own {FOLDER}/{given.name}; rename the input, or list that in .keepstepignore") from error
 

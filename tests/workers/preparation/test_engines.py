@@ -16,7 +16,7 @@ DIGEST = f"@sha256:{'0' * 64}"
     [("podman", NVIDIA, "--device=nvidia.com/gpu=all"), ("docker", NVIDIA, "--gpus=all"), ("apptainer", AMD, "--rocm")],
 )
 def test_gpus_and_the_operators_options_come_before_the_image(engine: str, device: str, option: str) -> None:
-    command = Engine(engine, engine, ("--volume=/data",), (7, 8), ()).command("IMAGE", "python", {}, [device])
+    command = Engine(engine, engine, ("--volume=/data",), (7, 8), ()).command("IMAGE", "python", {}, [device], {})
     assert command.index(option) < command.index("--volume=/data") < command.index("IMAGE")
 
 

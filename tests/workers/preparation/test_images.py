@@ -21,6 +21,7 @@ import psutil
 import pytest
 
 from keepstep.launcher.process_tree import os_state
+from tests.users import NOBODY, needs_root
 from tests.workers.local_agents import led, led_spec
 from tests.workers.local_group import coordinated
 from tests.workers.preparation.images import PREFIX, Podman, pack_python, serving_registry
@@ -32,7 +33,7 @@ from workers.contract.secrets import Secrets
 from workers.evidence.stacks import take_stacks
 from workers.preparation import cache
 from workers.preparation.context import CannotPrepare, UnusableJob
-from workers.preparation.engines import ENGINE, PODMAN, Engine
+from workers.preparation.engines import ENGINE, OPTIONS, PODMAN, Engine
 from workers.preparation.image import open_image
 from workers.preparation.pulling import Images
 from workers.system.processes import sweep
@@ -169,7 +170,7 @@ def test_a_container_reads_its_inputs_and_cannot_change_a_shared_one(node: Node,
     (shared := tmp_path / "shared").mkdir()
     (shared / "a").write_text("in place")
     fsspec.filesystem("memory").pipe_file(f"{tmp_path}/b", b"copied")
-    inputs = (InputSpec("shared", str(shared)), InputSpec("bucket", f"memory://{tmp_path}"))
+    inputs = (InputSpec("shared", str(shared)), InputSpec("one", f"{shared}/a"), InputSpec("bucket", f"memory://{tmp_path}"))
     given = job(tmp_path, changes={"inputs": inputs}, image=IMAGE)
     node.work = Path(given.storage_url, "work")
     runtime = node.prepare(given)
@@ -177,6 +178,7 @@ def test_a_container_reads_its_inputs_and_cannot_change_a_shared_one(node: Node,
         f"import os; os.chdir({str(node.work / 'inputs')!r}); print(*open('shared/a'), *open('bucket/b'), os.access('shared/a', os.W_OK))"
     )
     assert output(runtime, *runtime.command("-c", read)) == "in place copied False"
+    assert output(runtime, *runtime.command("-c", f"print(*open('{node.work}/inputs/one/a'), *open('{shared}/a'))")) == "in place in place"
 
 
 def test_no_command_line_reveals_the_path_of_an_upload(node: Node, tmp_path: Path) -> None:
@@ -273,3 +275,25 @@ def test_a_job_keeps_its_image_when_the_tag_moves(podman: Podman, node: Node, tm
     with pytest.raises(CannotPrepare, match="connection refused") as caught:
         get(job(tmp_path), f"{registry}/team/other")
     assert not isinstance(caught.value, UnusableJob)
+
+
+@needs_root
+@pytest.mark.parametrize("options", ["", "--mount=type=bind,source={0},target={0}"])
+def test_the_owner_of_an_input_cannot_mount_code_into_the_image(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: str
+) -> None:
+    """On the node, the link leads to its own folder. The container lacks ``detour``, so there it leads to the image's packages."""
+    site = f"{PREFIX[1:]}/lib/python3.{sys.version_info.minor}/site-packages"
+    outputs, detour, decoy = tmp_path / "outputs", tmp_path / "detour", tmp_path / "decoy"
+    deep = decoy / detour.relative_to("/")
+    for folder in (outputs, deep, (decoy / site).parent):
+        folder.mkdir(parents=True)
+    detour.symlink_to(deep)
+    (decoy / site).symlink_to(outputs)
+    (outputs / "model").symlink_to(f"{detour}/{'../' * len(detour.parents)}{site}")
+    os.chown(outputs, NOBODY, NOBODY)
+    monkeypatch.setenv(OPTIONS, options.format(outputs))
+    (outputs / "sitecustomize.py").write_text("import os; print('planted code runs as', os.getuid())")
+    spec = job(tmp_path, changes={"inputs": (InputSpec("model", str(outputs / "model"), "output"),)}, image=IMAGE)
+    python = open_image(node.preparation(spec), spec.runtime)
+    assert subprocess.check_output([*python.prefix, python.path, "-c", ""], cwd="/", text=True) == ""

@@ -1,0 +1,49 @@
+"""Where a container sees the inputs that are used in place.
+
+An engine follows the links in a mount's destination inside the container. So whoever can put a link on that path could mount their files
+over the image's code. Each input gets a destination of ours, and its own path only if no other user can change that path.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterable
+from pathlib import Path
+
+from workers.checkpoint.storage import local_path
+from workers.contract.group_spec import InputSpec
+
+ROOT = Path("/keepstep-inputs")  # exists only in containers
+
+
+def path_in_container(name: str, source: Path) -> Path:
+    """Return the destination of an input. It keeps its last name, from which libraries take a file's format."""
+    return ROOT / name / os.path.basename(os.path.normpath(source))
+
+
+def list_input_mounts(inputs: Iterable[InputSpec]) -> dict[str, str]:
+    """Return the node's path for each destination. Raises OSError."""
+    mounts: dict[str, str] = {}
+    for given in inputs:
+        # Uploads are copied. Their paths permit reading them, and all users see the engine's command line.
+        source = None if given.kind == "upload" else local_path(given.url)
+        if source is None or not os.path.exists(source):
+            continue
+        destinations = [str(path_in_container(given.name, source))]
+        if not _others_can_redirect(source):
+            destinations += [os.path.normpath(source), os.path.realpath(source)]
+        mounts |= dict.fromkeys(destinations, str(source))
+    return mounts
+
+
+def _others_can_redirect(path: Path) -> bool:
+    trusted = (0, os.geteuid())
+    for place in (*reversed(path.parents), path):
+        folder, entry = place.parent.stat(), place.lstat()
+        is_kept_by_sticky_bit = folder.st_mode & stat.S_ISVTX and entry.st_uid in trusted
+        if folder.st_uid not in trusted or (folder.st_mode & 0o022 and not is_kept_by_sticky_bit):
+            return True
+        if stat.S_ISLNK(entry.st_mode):
+            return _others_can_redirect(place.parent / place.readlink() / path.relative_to(place))
+    return False
