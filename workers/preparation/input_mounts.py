@@ -17,9 +17,15 @@ from workers.contract.group_spec import InputSpec
 ROOT = Path("/keepstep-inputs")  # exists only in containers
 
 
-def path_in_container(name: str, source: Path) -> Path:
+def _path_in_container(name: str, source: Path) -> Path:
     """Return the destination of an input. It keeps its last name, from which libraries take a file's format."""
     return ROOT / name / os.path.basename(os.path.normpath(source))
+
+
+def list_link_targets(name: str, source: Path) -> list[Path]:
+    """Return where inputs/NAME may lead on this node, best first. Only at its own path do an input's relative links reach other mounts."""
+    ours = _path_in_container(name, source)
+    return [ours] if _others_can_redirect(source) else [Path(os.path.normpath(source)), ours]
 
 
 def list_input_mounts(inputs: Iterable[InputSpec]) -> dict[str, str]:
@@ -30,7 +36,7 @@ def list_input_mounts(inputs: Iterable[InputSpec]) -> dict[str, str]:
         source = None if given.kind == "upload" else local_path(given.url)
         if source is None or not os.path.exists(source):
             continue
-        destinations = [str(path_in_container(given.name, source))]
+        destinations = [str(_path_in_container(given.name, source))]
         if not _others_can_redirect(source):
             destinations += [os.path.normpath(source), os.path.realpath(source)]
         mounts |= dict.fromkeys(destinations, str(source))

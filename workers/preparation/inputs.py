@@ -30,7 +30,7 @@ from workers.checkpoint.storage import LocalFolder, Untrusted, open_folder
 from workers.contract.group_spec import InputSpec
 from workers.preparation.cache import ROOT, set_writable
 from workers.preparation.context import CHECK_S, CannotPrepare, ChangedInput, Preparation, UnusableJob
-from workers.preparation.input_mounts import path_in_container
+from workers.preparation.input_mounts import list_link_targets
 from workers.preparation.listing import Listing, decode, difference, encode
 from workers.preparation.sources import Source, Task, source_of
 from workers.system.background import start_thread
@@ -67,9 +67,9 @@ def _prepare(preparation: Preparation, given: InputSpec, place: Path, is_first: 
     data = source.in_place or _cached(preparation, given, source, listing)
     preparation.log(f"inputs/{given.name} has {len(listing)} files, {_size(_total(listing))}, in {data.resolve()}")
     runtime = preparation.spec.runtime
-    target = path_in_container(given.name, data) if source.in_place and runtime and runtime.image else data
+    targets = list_link_targets(given.name, data) if source.in_place and runtime and runtime.image else [data]
     try:
-        _link(place / data.name if data.is_file() else place, target)
+        _link(place / data.name if data.is_file() else place, *targets)
     except (FileExistsError, IsADirectoryError, NotADirectoryError, Untrusted) as error:
         raise UnusableJob(f"the job's code has its own {FOLDER}/{given.name}; rename the input, or list that in .keepstepignore") from error
 
@@ -213,8 +213,10 @@ def _wait(
         waiting()
 
 
-def _link(link: Path, target: Path) -> None:
-    """Create or replace a link. Other nodes may do the same meanwhile, or read through it. Raises FileExistsError for a real file."""
+def _link(link: Path, target: Path, *alternatives: Path) -> None:
+    """Create or replace a link. Other nodes may do the same meanwhile, or read through it. Raises FileExistsError for a real file.
+
+    A link to one of the ``alternatives`` stays, because another node may need it."""
     folder = LocalFolder(link.parent)
     folder.make()
     with folder.entered() as handle:
@@ -223,7 +225,7 @@ def _link(link: Path, target: Path) -> None:
             entry.symlink_to(target)
         if not entry.is_symlink():
             raise FileExistsError(link)
-        if entry.readlink() != target:
+        if entry.readlink() not in (target, *alternatives):
             new = entry.with_name(f".{uuid.uuid4().hex}")
             new.symlink_to(target)
             new.replace(entry)

@@ -170,7 +170,11 @@ def test_a_container_reads_its_inputs_and_cannot_change_a_shared_one(node: Node,
     (shared := tmp_path / "shared").mkdir()
     (shared / "a").write_text("in place")
     fsspec.filesystem("memory").pipe_file(f"{tmp_path}/b", b"copied")
+    (split := tmp_path / "split").mkdir()
+    (split / "a").symlink_to("../shared/a")
+    shared.chmod(0o777)  # so others can change the path of "one"
     inputs = (InputSpec("shared", str(shared)), InputSpec("one", f"{shared}/a"), InputSpec("bucket", f"memory://{tmp_path}"))
+    inputs += (InputSpec("split", str(split)),)
     given = job(tmp_path, changes={"inputs": inputs}, image=IMAGE)
     node.work = Path(given.storage_url, "work")
     runtime = node.prepare(given)
@@ -179,6 +183,10 @@ def test_a_container_reads_its_inputs_and_cannot_change_a_shared_one(node: Node,
     )
     assert output(runtime, *runtime.command("-c", read)) == "in place copied False"
     assert output(runtime, *runtime.command("-c", f"print(*open('{node.work}/inputs/one/a'), *open('{shared}/a'))")) == "in place in place"
+    assert output(runtime, *runtime.command("-c", f"print(*open('{node.work}/inputs/split/a'))")) == "in place"
+    shared.chmod(0o755)  # as on another node
+    node.prepare(given)
+    assert (node.work / "inputs/one/a").readlink() == Path("/keepstep-inputs/one/a")
 
 
 def test_no_command_line_reveals_the_path_of_an_upload(node: Node, tmp_path: Path) -> None:
