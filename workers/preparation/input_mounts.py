@@ -6,7 +6,9 @@ over the image's code. Each input gets a destination of ours, and its own path o
 
 from __future__ import annotations
 
+import grp
 import os
+import pwd
 import stat
 from collections.abc import Iterable
 from pathlib import Path
@@ -48,8 +50,21 @@ def _others_can_redirect(path: Path) -> bool:
     for place in (*reversed(path.parents), path):
         folder, entry = place.parent.stat(), place.lstat()
         is_kept_by_sticky_bit = folder.st_mode & stat.S_ISVTX and entry.st_uid in trusted
-        if folder.st_uid not in trusted or (folder.st_mode & 0o022 and not is_kept_by_sticky_bit):
+        if folder.st_uid not in trusted or (_is_shared(place.parent) and not is_kept_by_sticky_bit):
             return True
         if stat.S_ISLNK(entry.st_mode):
             return _others_can_redirect(place.parent / place.readlink() / path.relative_to(place))
     return False
+
+
+def _is_shared(folder: Path) -> bool:
+    """Return whether others than its owner can write there. Ubuntu lets each user's private group write by default."""
+    info = folder.stat()
+    if info.st_mode & 0o022 != stat.S_IWGRP:
+        return bool(info.st_mode & stat.S_IWOTH)
+    try:
+        group = grp.getgrgid(info.st_gid)
+        is_private = {group.gr_name, *group.gr_mem} == {pwd.getpwuid(info.st_uid).pw_name}
+        return not is_private or "system.posix_acl_access" in os.listxattr(folder)
+    except (KeyError, OSError):
+        return True

@@ -15,7 +15,7 @@ from workers.preparation.input_mounts import list_input_mounts
 @needs_root
 @pytest.mark.parametrize(
     ("mode", "foreign", "keeps_path"),
-    [(0o755, "disk/set", True), (0o1777, None, True), (0o1777, "disk/set", False), (0o775, None, False), (0o755, "disk", False)],
+    [(0o755, "disk/set", True), (0o1777, None, True), (0o1777, "disk/set", False), (0o775, None, True), (0o755, "disk", False)],
 )
 def test_own_path(tmp_path: Path, mode: int, foreign: str | None, keeps_path: bool) -> None:
     (tmp_path / "disk/set").mkdir(parents=True)
@@ -26,3 +26,11 @@ def test_own_path(tmp_path: Path, mode: int, foreign: str | None, keeps_path: bo
     own_paths = {f"{tmp_path}/link", f"{tmp_path}/disk/set"} if keeps_path else set()
     mounts = list_input_mounts([InputSpec("data", f"{tmp_path}/link"), InputSpec("missing", f"{tmp_path}/missing")])
     assert mounts.keys() == {"/keepstep-inputs/data/link"} | own_paths
+
+
+@needs_root
+def test_a_group_of_others_can_change_the_path(tmp_path: Path) -> None:
+    (tmp_path / "set").mkdir()
+    os.chown(tmp_path, 0, NOBODY)
+    tmp_path.chmod(0o775)
+    assert list_input_mounts([InputSpec("data", f"{tmp_path}/set")]).keys() == {"/keepstep-inputs/data/set"}
