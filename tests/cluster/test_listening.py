@@ -16,6 +16,7 @@ from torch.distributed import TCPStore
 from keepstep.launcher.store_gate import STORE_HOST
 from tests.cluster.conftest import SCRIPTS, Server
 from tests.cluster.inspecting import LOOPBACK, listening
+from workers.system.ray_tls import issue_bundle
 
 pytestmark = pytest.mark.cluster
 
@@ -28,9 +29,9 @@ RAY = {  # a call that each kind of Ray's services has; without a token it is re
 GARBAGE = (b"", b"\0" * 8, b"\xff" * 4096, b"GET / HTTP/1.0\r\n\r\n")
 
 
-def ray_refuses(port: int) -> bool:
-    """A service of Ray answers there, and asks for a token."""
-    with grpc.insecure_channel(f"127.0.0.1:{port}") as channel:
+def ray_refuses(port: int, bundle: bytes) -> bool:
+    """A service of Ray answers there, and asks for a token even if the caller has a certificate."""
+    with grpc.secure_channel(f"127.0.0.1:{port}", grpc.ssl_channel_credentials(bundle, bundle, bundle)) as channel:
         for call in RAY.values():
             try:
                 channel.unary_unary(call)(b"", timeout=5)
@@ -75,6 +76,7 @@ def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
     job.wait_step(5)
     ranks, gloo, stores = {job.pid(0), job.pid(1)}, [], []
     inboxes = [json.loads(job.log(rank).splitlines()[0])["port"] for rank in (0, 1)]
+    agents_bundle = issue_bundle(json.loads((server.state_dir / "cluster.json").read_text())["token"])
     for address, port, process in listening(server):
         command = " ".join(process.cmdline())
         if address == STORE_HOST:  # only a store's gate can connect there
@@ -87,7 +89,7 @@ def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
         elif " up " in command:
             assert httpx.get(f"http://127.0.0.1:{port}/api/v1/jobs").status_code == httpx.codes.UNAUTHORIZED
         elif port not in inboxes:  # they have a token of their own
-            assert ray_refuses(port), f"{command} takes calls without a token at port {port}"
+            assert ray_refuses(port, agents_bundle), f"{command} takes calls without a token at port {port}"
     assert (len(gloo), len(stores)) == (2, 2)  # a store for this generation, and one for the next
     for port in gloo + stores + inboxes:
         disturb(port)
