@@ -79,12 +79,13 @@ def test_a_missing_package_suggests_a_runtime(cause: str, module: str, suggested
     assert ("`runtime.packages`" in explained(replace(failed(""), incidents=(incident,)), JOB).message) == suggested
 
 
-@pytest.mark.parametrize("text", ["'" + "a." * 2000 + "a'", "a " * 4000], ids=["deep path", "many paths"])
-def test_no_error_text_slows_down_the_reconciler(text: str) -> None:
-    crashed = failed(f"No module named {text}")
-    began = time.thread_time()
-    explained(replace(crashed, incidents=crashed.incidents * KEPT_INCIDENTS), JOB)
-    assert time.thread_time() - began < 1
+@pytest.mark.parametrize(("form", "part"), [("'{}a'", "a."), ("{}", "a ")], ids=["deep path", "many paths"])
+def test_no_error_text_slows_down_the_reconciler(form: str, part: str) -> None:
+    def measure(parts: int) -> float:
+        crashed = failed(f"No module named {form.format(part * parts)}")
+        return min(timeit.repeat(lambda: explained(crashed, JOB), timer=time.thread_time, number=3))
+
+    assert measure(4000) < 20 * measure(100)
 
 
 def test_many_ignore_rules_do_not_multiply_that_time() -> None:

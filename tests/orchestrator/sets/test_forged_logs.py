@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import time
+import timeit
 from unittest.mock import Mock
 
 import pytest
@@ -22,11 +24,13 @@ def make_state(path: str, value: float = 0.0, paths: int = 1) -> State:
 
 @pytest.mark.parametrize(("path", "steps", "ranks", "paths"), [("model", 4000, 1, 1), ("model", 1, 10_000, 1), ("time", 1, 1, 40_000)])
 def test_the_comparison_is_not_quadratic(path: str, steps: int, ranks: int, paths: int) -> None:
-    places = [(step + 1, rank) for step in range(steps) for rank in range(ranks)]
-    traces = [Trace(dict.fromkeys(places, make_state(path, value, paths)), (1, 2)) for value in (0.0, 1.0, 2.0)]
-    began = time.thread_time()
-    judge(*traces)
-    assert time.thread_time() - began < 4
+    def measure(share: float) -> float:
+        places = [(step + 1, rank) for step in range(math.ceil(share * steps)) for rank in range(math.ceil(share * ranks))]
+        states = [make_state(path, value, math.ceil(share * paths)) for value in (0.0, 1.0, 2.0)]
+        traces = [Trace(dict.fromkeys(places, state), (1, 2)) for state in states]
+        return timeit.timeit(lambda: judge(*traces), timer=time.thread_time, number=1)
+
+    assert measure(1.0) < 5 * 40 * measure(1 / 40)
 
 
 def test_paths_that_change_in_each_step_are_not_expanded() -> None:
