@@ -53,8 +53,8 @@ def guarding(listener: socket.socket) -> Iterator[list[int]]:
                 _bind_guard(guard, (host, port))
                 guards.append(guard.fileno())
             except OSError as error:
-                if error.errno == errno.EADDRINUSE:  # otherwise, this machine lacks IPv6
-                    log.warning("another program has port %d of %s, and gets the tokens that clients send there", port, host)
+                if error.errno != errno.EAFNOSUPPORT:  # without IPv6, no job can listen there either
+                    log.warning("cannot reserve port %d of %s, so another program may get the tokens sent there: %s", port, host, error)
         yield guards
 
 

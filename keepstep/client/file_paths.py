@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Container
 
+JOB = r"job-[a-z2-7]{12}"  # a job id, which also names its folder
+
 
 def is_plain_path(path: str) -> bool:
     """Return whether ``path`` is relative, stays below its folder on every system, and is valid UTF-8."""

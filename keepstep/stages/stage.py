@@ -226,7 +226,7 @@ class Stage:
         if isinstance(self._framework, Reapplies):
             with restrict_pickle(SOURCES.is_imported):
                 self._framework.reapply(self.parts)
-            self.settings.merge(self.parts)
+                self.settings.merge(self.parts)
 
     def accept_changes(self) -> None:
         """Accept the parts as they are now, because a restart gets here and then calls ``reapply``."""

@@ -14,9 +14,11 @@ import pytest
 from torch.distributed import TCPStore
 
 from keepstep.launcher.store_gate import STORE_HOST
+from orchestrator.adapters.ray import embedded_cluster
 from tests.cluster.conftest import SCRIPTS, Server
 from tests.cluster.inspecting import LOOPBACK, listening
-from workers.system.ray_tls import issue_bundle
+from tests.users import needs_root
+from workers.system.ray_tls import issue_pem
 
 pytestmark = pytest.mark.cluster
 
@@ -29,9 +31,9 @@ RAY = {  # a call that each kind of Ray's services has; without a token it is re
 GARBAGE = (b"", b"\0" * 8, b"\xff" * 4096, b"GET / HTTP/1.0\r\n\r\n")
 
 
-def ray_refuses(port: int, bundle: bytes) -> bool:
+def ray_refuses(port: int, pem: bytes) -> bool:
     """A service of Ray answers there, and asks for a token even if the caller has a certificate."""
-    with grpc.secure_channel(f"127.0.0.1:{port}", grpc.ssl_channel_credentials(bundle, bundle, bundle)) as channel:
+    with grpc.secure_channel(f"127.0.0.1:{port}", grpc.ssl_channel_credentials(pem, pem, pem)) as channel:
         for call in RAY.values():
             try:
                 channel.unary_unary(call)(b"", timeout=5)
@@ -68,6 +70,14 @@ def planting(stores: list[TCPStore], first: int, last: int) -> Iterator[None]:
         thread.join()
 
 
+@needs_root
+@pytest.mark.slow
+def test_the_cluster_holds_the_guards_of_the_servers_port(server: Server) -> None:
+    cluster = embedded_cluster.find(server.state_dir)
+    assert cluster is not None
+    assert len(embedded_cluster._guard_holders(cluster)) == 1
+
+
 @pytest.mark.slow
 def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
     script = "import os; print(os.environ['KEEPSTEP_NEIGHBOR'])\n" + (SCRIPTS / "trains.py").read_text()
@@ -76,7 +86,7 @@ def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
     job.wait_step(5)
     ranks, gloo, stores = {job.pid(0), job.pid(1)}, [], []
     inboxes = [json.loads(job.log(rank).splitlines()[0])["port"] for rank in (0, 1)]
-    agents_bundle = issue_bundle(json.loads((server.state_dir / "cluster.json").read_text())["token"])
+    agents_pem = issue_pem(json.loads((server.state_dir / "cluster.json").read_text())["token"])
     for address, port, process in listening(server):
         command = " ".join(process.cmdline())
         if address == STORE_HOST:  # only a store's gate can connect there
@@ -89,7 +99,7 @@ def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
         elif " up " in command:
             assert httpx.get(f"http://127.0.0.1:{port}/api/v1/jobs").status_code == httpx.codes.UNAUTHORIZED
         elif port not in inboxes:  # they have a token of their own
-            assert ray_refuses(port, agents_bundle), f"{command} takes calls without a token at port {port}"
+            assert ray_refuses(port, agents_pem), f"{command} takes calls without a token at port {port}"
     assert (len(gloo), len(stores)) == (2, 2)  # a store for this generation, and one for the next
     for port in gloo + stores + inboxes:
         disturb(port)

@@ -87,7 +87,7 @@ def _keep_user(mark: str | None) -> Isolation:
 
 def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation:
     """Raises CannotSwitch, OSError."""
-    has_tls = _leave_machine_certificate()  # first, because a refused process gives up root too
+    has_tls = _switch_to_client_certificate()  # first, because a refused process gives up root too
     if user.refusal is not None:
         raise CannotSwitch(user.refusal)
     check_ray(user.name)
@@ -123,7 +123,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     return Isolation(None, warning, key, cgroups)
 
 
-def _leave_machine_certificate() -> bool:
+def _switch_to_client_certificate() -> bool:
     """Change to a certificate that a job may see. Return False if Ray does not use KeepStep's certificates. Raises OSError."""
     from workers.system import ray_tls  # workers without a Unix user save the time and memory of this import
 

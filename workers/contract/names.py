@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-JOB = r"job-[a-z2-7]{12}"  # a job id
+from keepstep.client.file_paths import JOB as JOB
+
 PREPARATION_LOGS = "preparation"  # in a job's folder; the names of its files sort by time
 
 

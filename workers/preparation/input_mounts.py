@@ -58,7 +58,7 @@ def _others_can_redirect(path: Path) -> bool:
 
 
 def _is_shared(folder: Path) -> bool:
-    """Return whether others than its owner can write there. Ubuntu lets each user's private group write by default."""
+    """Return whether anyone but its owner can write there. Ubuntu lets each user's private group write by default."""
     info = folder.stat()
     if info.st_mode & 0o022 != stat.S_IWGRP:
         return bool(info.st_mode & stat.S_IWOTH)

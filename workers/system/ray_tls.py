@@ -28,11 +28,11 @@ from workers.system.ray_token import derive_key, is_token_required, read_token
 
 USE_TLS = "RAY_USE_TLS"
 AUTHORITY_FILE = "RAY_TLS_CA_CERT"
-FILE_VARIABLES = (AUTHORITY_FILE, "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY")  # one bundle serves as all three
+FILE_VARIABLES = (AUTHORITY_FILE, "RAY_TLS_SERVER_CERT", "RAY_TLS_SERVER_KEY")  # one file serves as all three
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 _AUTHORITY_NAME = x509.Name.from_rfc4514_string("CN=KeepStep cluster")
 _PROCESS_NAME = x509.Name.from_rfc4514_string("CN=KeepStep process")
-# No wrong clock and no long job may end a connection. A new token ends all certificates.
+# Certificates never expire, so a wrong clock cannot stop a job. To replace them, change the token.
 _VALID_FROM = datetime(1970, 1, 1, tzinfo=UTC)
 _VALID_UNTIL = datetime(9999, 12, 31, tzinfo=UTC)
 
@@ -62,7 +62,7 @@ def own_hosts() -> set[str]:
     return hosts
 
 
-def issue_bundle(token: str, hosts: Iterable[str] = ()) -> bytes:
+def issue_pem(token: str, hosts: Iterable[str] = ()) -> bytes:
     """Return a new private key, its certificate and the authority's certificate, as PEM.
 
     ``hosts``: the names and addresses under which the holder may accept connections. Without any, it can only open them."""
@@ -81,25 +81,25 @@ def issue_bundle(token: str, hosts: Iterable[str] = ()) -> bytes:
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + certificate + authority
 
 
-def write_bundle(path: Path, bundle: bytes) -> Path:
-    """Store a bundle that only this user can read. Return its absolute path. Raises OSError."""
+def write_pem(path: Path, pem: bytes) -> Path:
+    """Store a PEM file that only this user can read. Return its absolute path. Raises OSError."""
     path.unlink(missing_ok=True)
     with open(path, "xb", opener=private_file) as file:
-        file.write(bundle)
+        file.write(pem)
     return path.absolute()
 
 
-def hold_bundle(bundle: bytes) -> Path:
-    """Keep a bundle in this process's memory. Return a path that works only here, also after a switch of users. Raises OSError."""
+def hold_pem(pem: bytes) -> Path:
+    """Keep a PEM file in this process's memory. Return a path that works only here, also after a switch of users. Raises OSError."""
     descriptor = os.memfd_create("ray-tls")
-    os.write(descriptor, bundle)
+    os.write(descriptor, pem)
     os.fchmod(descriptor, 0o444)  # or a job's link could make its agent write another authority there
     return Path(f"/proc/self/fd/{descriptor}")
 
 
-def variables_for(bundle_path: Path) -> dict[str, str]:
-    """Return the environment that makes Ray use this bundle."""
-    return {USE_TLS: "1"} | dict.fromkeys(FILE_VARIABLES, str(bundle_path))
+def variables_for(pem_path: Path) -> dict[str, str]:
+    """Return the environment that makes Ray use this PEM file."""
+    return {USE_TLS: "1"} | dict.fromkeys(FILE_VARIABLES, str(pem_path))
 
 
 def use_client_certificate(token: str) -> None:
@@ -108,7 +108,7 @@ def use_client_certificate(token: str) -> None:
     Call this before the worker makes calls or receives an actor's handle: Ray's settings have no lock."""
     from ray._raylet import Config  # type: ignore[attr-defined]
 
-    os.environ.update(variables_for(hold_bundle(issue_bundle(token))))
+    os.environ.update(variables_for(hold_pem(issue_pem(token))))
     Config.initialize("")  # reads the environment again
 
 

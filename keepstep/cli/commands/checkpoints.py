@@ -14,12 +14,12 @@ from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, StateDir, connect
 from keepstep.client.client import CheckpointStep, Client
 from keepstep.client.errors import BadInput
+from keepstep.client.file_paths import JOB
 
 if TYPE_CHECKING:
     from keepstep.client.answers import Checkpoint
 
 VERBS = ("verify", "pin", "unpin", "download")
-JOB_ID = re.compile(r"job-[a-z2-7]{12}")
 
 
 def checkpoints(
@@ -137,7 +137,7 @@ def _export(
     source, target, choice = words[0], Path(output), Choice(*options)
     if output.endswith("/"):
         target.mkdir(parents=True, exist_ok=True)
-    is_job = len(words) > 1 or JOB_ID.fullmatch(source)  # a job can plant a folder with its id, as in /tmp
+    is_job = len(words) > 1 or re.fullmatch(JOB, source)  # a job can plant a folder with its id, as in /tmp
     if not is_job and (source.endswith(".tar") or os.path.isfile(os.path.join(source, MANIFEST))):
         done = export_file(Path(source), target, choice)
     else:

@@ -55,7 +55,7 @@ Labels = Mapping[str, Mapping[str, str]]
 class Cluster:
     """An embedded cluster. ``address``: host:port. ``temp_dir``: Ray's files. ``nodes``: without the head. ``cpus_per_node``: None means
     all cores, at least 2. ``labels``: by node name. ``version``: of the KeepStep that started it; 0.1 has left that out.
-    ``certificate``: the path of its bundle for TLS; 0.2 has none."""
+    ``certificate``: the path of its PEM file; 0.2 has none."""
 
     id: str
     address: str
@@ -126,8 +126,8 @@ def _start(state_dir: Path, nodes: int, gpus_per_node: int, cpus_per_node: int |
     try:
         for folder in (shared_memory(cluster.id), temporary_files(cluster.id)):  # now, before other users can learn the name
             make_private(folder)
-        bundle = ray_tls.issue_bundle(cluster.token, ray_tls.LOOPBACK_HOSTS)
-        cluster = replace(cluster, certificate=str(ray_tls.write_bundle(state_dir / CERTIFICATE, bundle)))
+        pem = ray_tls.issue_pem(cluster.token, ray_tls.LOOPBACK_HOSTS)
+        cluster = replace(cluster, certificate=str(ray_tls.write_pem(state_dir / CERTIFICATE, pem)))
         cluster = replace(cluster, address=_launch(state_dir, cluster, range(1, nodes + 1), deadline - time.monotonic()))
     except BaseException:
         stop(state_dir)

@@ -18,10 +18,10 @@ MIN_TOKEN_LENGTH = 32  # a certificate lets everyone test guesses offline
 _HOST_MISMATCHES = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH, X509_V_ERR_IP_ADDRESS_MISMATCH
 
 
-def prepare_process(head: str | None, own_address: str | None = None, bundle_path: Path | None = None) -> None:
+def prepare_process(head: str | None, own_address: str | None = None, pem_path: Path | None = None) -> None:
     """Give this process a certificate if it needs one, and compare with the ``head`` (host:port). Call this before Ray is imported.
 
-    ``bundle_path``: a file for the certificate, if child processes need it too. Raises Unavailable."""
+    ``pem_path``: a file for the certificate, if child processes need it too. Raises Unavailable."""
     if not ray_tls.needs_certificate():
         if head and not ray_tls.is_enabled():
             _check_head_has_no_tls(head)
@@ -31,9 +31,9 @@ def prepare_process(head: str | None, own_address: str | None = None, bundle_pat
         hosts.add(own_address)
     if head:
         hosts.add(split_address(head)[0])  # a driver on the head's machine goes by that name
-    bundle = ray_tls.issue_bundle(_read_strong_token(), hosts)
+    pem = ray_tls.issue_pem(_read_strong_token(), hosts)
     try:
-        path = ray_tls.write_bundle(bundle_path, bundle) if bundle_path else ray_tls.hold_bundle(bundle)
+        path = ray_tls.write_pem(pem_path, pem) if pem_path else ray_tls.hold_pem(pem)
     except OSError as error:
         raise Unavailable(f"ray: cannot store this machine's certificate: {error}") from error
     os.environ.update(ray_tls.variables_for(path))
@@ -68,14 +68,14 @@ def _check_head_has_no_tls(address: str) -> None:
         raise Unavailable(f"ray: the head at {address} uses TLS. Set RAY_USE_TLS=1 here too")
 
 
-def _check_head_certificate(address: str, bundle_path: Path) -> None:
+def _check_head_certificate(address: str, pem_path: Path) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_verify_locations(bundle_path)
-    context.load_cert_chain(bundle_path)
+    context.load_verify_locations(pem_path)
+    context.load_cert_chain(pem_path)
     error = _try_handshake(address, context)
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in _HOST_MISMATCHES:
-            raise Unavailable(f"ray: the head does not know itself as {address}. Use the address that `keepstep head` has printed")
+            raise Unavailable(f"ray: the head's certificate is not valid for {address}. Use the address that `keepstep head` has printed")
         raise Unavailable(f"ray: the head at {address} has the certificate of another cluster. {TOKEN} must be the same as on the head")
     if _is_plain_answer(error):
         raise Unavailable(f"ray: the head at {address} does not answer with TLS. Start `keepstep head` with RAY_USE_TLS=1 too")

@@ -22,12 +22,12 @@ from workers.system import ray_tls
 TOKEN = "5ec2e7" * 8
 HTTP2_SETTINGS = b"\0\0\0\4\0\0\0\0\0"  # gRPC sends its first call after this frame
 CALLS_THE_HEAD = "import sys, ray; ray._raylet.GcsClient(address=sys.argv[1])"
-BUNDLES = {
+PEMS = {
     "no TLS": None,
-    "the head": ray_tls.issue_bundle(TOKEN, ["127.0.0.1"]),
-    "an agent": ray_tls.issue_bundle(TOKEN),
-    "another cluster": ray_tls.issue_bundle("f" * 64, ["127.0.0.1"]),
-    "another host": ray_tls.issue_bundle(TOKEN, ["10.0.0.1", "head"]),
+    "the head": ray_tls.issue_pem(TOKEN, ["127.0.0.1"]),
+    "an agent": ray_tls.issue_pem(TOKEN),
+    "another cluster": ray_tls.issue_pem("f" * 64, ["127.0.0.1"]),
+    "another host": ray_tls.issue_pem(TOKEN, ["10.0.0.1", "head"]),
 }
 
 
@@ -41,9 +41,9 @@ def _environment() -> Iterator[None]:
 def listen_as(role: str, folder: Path) -> Iterator[tuple[str, Future[bytes]]]:
     """Yield an address, and what its first client sends until it leaves or has sent the token."""
     context = None
-    if bundle := BUNDLES[role]:
+    if pem := PEMS[role]:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(ray_tls.write_bundle(folder / "listener.pem", bundle))
+        context.load_cert_chain(ray_tls.write_pem(folder / "listener.pem", pem))
         context.set_alpn_protocols(["h2"])
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor() as pool:
         server.settimeout(60)
@@ -63,7 +63,7 @@ def receive(server: socket.socket, context: ssl.SSLContext | None) -> bytes:
 @pytest.mark.slow
 @pytest.mark.parametrize("role", ["the head", "no TLS", "an agent", "another cluster"])
 def test_only_a_holder_of_the_token_receives_it(tmp_path: Path, role: str) -> None:
-    tls.prepare_process(None, bundle_path=tmp_path / "node.pem")
+    tls.prepare_process(None, pem_path=tmp_path / "node.pem")
     with listen_as(role, tmp_path) as (address, received), subprocess.Popen([sys.executable, "-c", CALLS_THE_HEAD, address]) as client:
         try:
             assert (TOKEN.encode() in received.result(60)) == (role == "the head")
@@ -83,7 +83,7 @@ def test_only_a_holder_of_the_token_receives_it(tmp_path: Path, role: str) -> No
 def test_a_setting_that_differs_from_the_heads_is_named(tmp_path: Path, use_tls: str, role: str, remedy: str) -> None:
     os.environ["RAY_USE_TLS"] = use_tls
     with listen_as(role, tmp_path) as (address, _), pytest.raises(Unavailable, match=remedy):
-        tls.prepare_process(address, bundle_path=tmp_path / "node.pem")
+        tls.prepare_process(address, pem_path=tmp_path / "node.pem")
 
 
 @pytest.mark.parametrize("role", ["the head", "no TLS"])
@@ -106,8 +106,8 @@ def test_an_operators_own_certificates_stay() -> None:
 
 
 def test_unix_users_need_the_certificates_that_come_from_the_token(tmp_path: Path) -> None:
-    tls.prepare_process(None, bundle_path=tmp_path / "node.pem")
+    tls.prepare_process(None, pem_path=tmp_path / "node.pem")
     tls.check_certificates_for_unix_user()
-    ray_tls.write_bundle(tmp_path / "node.pem", ray_tls.issue_bundle("of an operator"))
+    ray_tls.write_pem(tmp_path / "node.pem", ray_tls.issue_pem("of an operator"))
     with pytest.raises(Unavailable, match="without RAY_TLS_"):
         tls.check_certificates_for_unix_user()

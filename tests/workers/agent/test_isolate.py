@@ -33,7 +33,7 @@ isolation.STORAGE_PAUSES_S = (0,)
 isolation.CODE_FOLDERS += tuple(map(pathlib.Path, os.environ.get("MORE_CODE", "").split()))
 found = isolation.isolate(spec(unix_user=UnixUser("ks-vision", True, {UID}), storage_url=sys.argv[1]), *sys.argv[2:])
 path = os.environ["RAY_TLS_SERVER_CERT"]
-tls = dict(bundle=os.access(path, os.R_OK) and open(path).read(), is_writable=os.access(path, os.W_OK))
+tls = dict(pem=os.access(path, os.R_OK) and open(path).read(), is_writable=os.access(path, os.W_OK))
 print(json.dumps(vars(found) | tls | dict(uid=os.getuid(), logins=os.environ["AWS_CONFIG_FILE"]), default=str))
 """
 
@@ -52,8 +52,8 @@ def run_isolate(public: Path, *mark: str, storage: str = "job", **settings: str)
     """Return the result of an agent, or without ``mark`` of a coordinator."""
     env = os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "token", "TMPDIR": str(public)}
     env |= {cache.ROOT: f"{public}/cache", processes.SHM_ROOT: f"{public}/shm", processes.TMP_ROOT: f"{public}/tmp"}
-    machine_bundle = ray_tls.write_bundle(public / "machine.pem", ray_tls.issue_bundle("token", ["127.0.0.1"]))
-    env |= ray_tls.variables_for(machine_bundle) | settings
+    machine_pem = ray_tls.write_pem(public / "machine.pem", ray_tls.issue_pem("token", ["127.0.0.1"]))
+    env |= ray_tls.variables_for(machine_pem) | settings
     command = [*readable_python(public / "empty"), sys.executable, "-c", ISOLATES, str(public / storage), *mark]
     return json.loads(subprocess.check_output(command, env=env, cwd=Path(__file__).parents[3]))
 
@@ -149,7 +149,7 @@ def test_a_storage_that_refuses_root_ends_a_new_job(public: Path) -> None:
 
 def test_an_agent_keeps_no_certificate_with_which_its_job_could_accept_rays_calls(public: Path) -> None:
     found = run_isolate(public, MARK)
-    extensions = x509.load_pem_x509_certificate(found["bundle"].encode()).extensions
+    extensions = x509.load_pem_x509_certificate(found["pem"].encode()).extensions
     assert list(extensions.get_extension_for_class(x509.ExtendedKeyUsage).value) == [x509.OID_CLIENT_AUTH]
     assert not found["is_writable"]
 
