@@ -5,7 +5,9 @@ Invariant: these values are public API, and the reference shows their comments t
 
 from __future__ import annotations
 
-from enum import Enum, StrEnum, auto
+from enum import Enum, auto
+
+from keepstep.compat import StrEnum
 
 CONTROL = "control"  # the source of a text that only the server wrote. Any other source is an attempt of the job
 

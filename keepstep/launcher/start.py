@@ -10,7 +10,7 @@ import sys
 
 
 def start() -> None:
-    if not sys.flags.safe_path:
+    if not getattr(sys.flags, "safe_path", sys.flags.isolated):  # Python 3.10 has only -I
         del sys.path[0]  # the folder of this file
     original_path, standard_library = list(sys.path), os.path.dirname(os.__file__)
     install_folder = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))

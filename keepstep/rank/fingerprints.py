@@ -10,10 +10,10 @@ import array
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from enum import StrEnum
 from functools import cache
 from typing import Any, NamedTuple
 
+from keepstep.compat import StrEnum
 from keepstep.protocol.status_page import MAX_STEP
 from keepstep.snapshot.tree import Packed, is_array, is_torch
 

@@ -11,6 +11,7 @@ from _collections_abc import Callable
 SWITCHES = "bBdEIOPqRsSuv"  # interpreter options without a value; they can be combined
 KINDS = {"": "script", "m": "module", "c": "code"}
 SERVER_PACKAGES = ("workers", "orchestrator", "api")  # a project may have packages with these names too
+_SAFE_PATH = getattr(sys.flags, "safe_path", sys.flags.isolated)  # Python 3.10 has only -I
 
 
 class Program:
@@ -29,7 +30,7 @@ class Program:
         script = self.argv[0]
         if self.kind == "script" and _holds_modules(script):
             return script
-        if sys.flags.safe_path:
+        if _SAFE_PATH:
             return None
         if self.kind == "script":
             return os.path.dirname(os.path.realpath(script))
@@ -169,7 +170,7 @@ def cold_command(program: Program, facts: str) -> list[str]:
 
 
 def _main() -> int:
-    if not sys.flags.safe_path:
+    if not _SAFE_PATH:
         del sys.path[0]  # this file's folder
     flags = sys.orig_argv[1 : -len(sys.argv)]
     facts, interpreter, kind, *argv = sys.argv[1:]

@@ -18,13 +18,13 @@ import os
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from enum import StrEnum
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import xxhash
 
+from keepstep.compat import StrEnum
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.blocks import BLOCK, matches, sums_size
 from keepstep.snapshot.format import SavedTree

@@ -8,10 +8,10 @@ import os
 import shutil
 import time
 from dataclasses import asdict, dataclass, field
-from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
+from keepstep.compat import StrEnum
 from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.snapshot.writer import RankPosition
 from keepstep.stages.keys import StageKey

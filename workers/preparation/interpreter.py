@@ -16,7 +16,7 @@ from packaging.version import InvalidVersion, Version
 from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
 from workers.preparation.uv import Uv, end_search_at
 
-OLDEST = (3, 11)
+OLDEST = (3, 10)
 _DESCRIBE = """
 import os, sys
 print()

@@ -185,7 +185,8 @@ class Schedule:
 
     def _run(self, groups: Groups, states: dict[str, Any], positions: dict[str, int]) -> Groups:
         self._write_groups(groups)
-        with warnings.catch_warnings(action="ignore"):  # about steps without an update
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # about steps without an update
             for name, position in positions.items():
                 self.schedulers[name].load_state_dict(copied(states[name]))
                 for _ in range(position):

@@ -1,0 +1,20 @@
+"""What Python 3.10 lacks. Jobs and the client may run there; the server needs 3.11."""
+
+from __future__ import annotations
+
+import sys
+from enum import Enum
+
+__all__ = ["StrEnum"]
+
+if sys.version_info >= (3, 11):
+    from enum import StrEnum
+else:
+
+    class StrEnum(str, Enum):
+        __str__ = str.__str__
+        __format__ = str.__format__
+
+        @staticmethod
+        def _generate_next_value_(name: str, *_: object) -> str:
+            return name.lower()
