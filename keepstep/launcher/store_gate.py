@@ -16,6 +16,7 @@ import signal
 import socket
 import struct
 import threading
+from functools import partial
 from pathlib import Path
 
 from keepstep.protocol.messages import OpenStore
@@ -40,7 +41,11 @@ def serve_store(order: OpenStore, shm: Path, port_pipe: int) -> None:
     listener = socket.create_server((order.host, order.port), family=family_of(order.host), backlog=socket.SOMAXCONN)
     gate = Gate(listener, shm)
     threading.Thread(target=gate.run, name="keepstep-gate", daemon=True).start()
-    store = TCPStore(order.host, gate.port, is_master=True, wait_for_workers=False, master_listen_fd=gate.inner.detach())
+    create_store = partial(TCPStore, order.host, gate.port, is_master=True, wait_for_workers=False, master_listen_fd=gate.inner.detach())
+    try:
+        store = create_store()
+    except NotImplementedError:  # before torch 2.8, only the server without libuv takes a socket
+        store = create_store(use_libuv=False)
     os.write(port_pipe, f"{store.port}\n".encode())
     os.close(port_pipe)
     while True:
