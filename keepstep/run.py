@@ -170,7 +170,9 @@ def start(framework: str | None = None, strategy: str | None = None) -> Run:
     Further calls end the current stage, and return the same object.
     Raises BadEnvironment, RuntimeError, and NestedLauncher if another launcher started several processes for this rank.
     """
-    return _start(framework, strategy, may_seed=True)
+    global started_by_script
+    started_by_script = _start(framework, strategy, may_seed=True)
+    return started_by_script
 
 
 def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
@@ -227,6 +229,7 @@ def _serve(adapter: type[Serves], environment: RankConfig) -> NoReturn:
 
 
 _started: Run | None = None
+started_by_script: Run | None = None  # None if only a callback has started it
 _untested: set[str] = set()  # warnings that were given
 exit_code = 0  # see ``mark_failed``
 

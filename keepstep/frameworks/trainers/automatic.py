@@ -9,6 +9,7 @@ from functools import wraps
 from typing import Any
 from weakref import WeakSet
 
+_HOLDS_TRAINER = "holds_trainer"  # name of the attached state
 _added: WeakSet[Any] = WeakSet()
 
 
@@ -36,6 +37,24 @@ def hook_lightning(module: Any) -> None:
         return original(self, *args, **options)
 
     module.Trainer.fit = fit
+
+
+def is_left_to_script() -> bool:
+    """Return whether the script makes KeepStep's calls itself around the training that is about to begin. Then add no callback."""
+    from keepstep.run import started_by_script as run
+
+    if run is None:
+        return False
+    stage = run._session.stage
+    if not stage.restored:  # one of its callbacks may restore, or count steps
+        return run._session.environment.framework not in ("transformers", "lightning")
+    if "data_position" in stage.parts and "trainer" in stage.parts:  # an earlier training with our callback
+        return False
+    # A stage with steps may be a finished loop of the script. So a stage remembers that a trainer ran before its first step.
+    if _HOLDS_TRAINER in stage.attached or stage.attach(_HOLDS_TRAINER, lambda: True) or not stage.steps:
+        return True
+    del stage.attached[_HOLDS_TRAINER]
+    return False
 
 
 def with_one(kind: type, callbacks: list[Any]) -> list[Any]:

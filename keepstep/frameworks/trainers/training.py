@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from itertools import islice
 from numbers import Real
@@ -19,6 +20,7 @@ import torch
 from keepstep.frameworks.attributes.tracking import Attributes, by_class
 from keepstep.frameworks.pytorch.wrapping import ddp_modules
 from keepstep.frameworks.trainers.replay import DataPosition, warn_lost
+from keepstep.patches.patch import Patch
 from keepstep.protocol.rank_config import read_environment
 from keepstep.run import current_or_start
 from keepstep.snapshot.tree import StateError
@@ -47,6 +49,36 @@ def replaces_checkpoint(checkpoint: object) -> bool:
     return bool(_skipped)
 
 
+class Unsupported(StateError):
+    """KeepStep cannot snapshot this training. A callback catches this and PatchMismatch, and calls ``step_down``."""
+
+    def __init__(self, reason: str, remedy: str) -> None:
+        super().__init__(f"{reason}. {remedy}")
+        self.reason, self.remedy = reason, remedy
+
+
+def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
+    """Raise Unsupported if the trainer's ``world_size`` is not the job's, or if a value in ``unsupported`` is true."""
+    ranks = read_environment().place.world_size
+    if world_size != ranks:
+        raise Unsupported(f"The job has {ranks} ranks, but the trainer uses {world_size}", remedy)
+    if used := [name for name, value in unsupported.items() if value]:
+        raise Unsupported(f"KeepStep cannot resume {used[0]} from a snapshot", f"Train without {used[0]}")
+
+
+class TrainerPatches(ExitStack):
+    """The wrappers of one training. They outlast it, for later evaluations, until the same trainer gets new ``TrainerPatches``."""
+
+    def __init__(self, trainer: Any) -> None:
+        super().__init__()
+        if earlier := vars(trainer).get("keepstep_patches"):
+            earlier.close()
+        trainer.keepstep_patches = self
+
+    def wrap(self, patch: Patch, owner: Any, /, **wrappers: Callable[..., Any]) -> None:
+        self.enter_context(patch.wrap(owner, **wrappers))
+
+
 class _Wrapped(partial[Any]):
     """A method that ``wrap`` has replaced."""
 
@@ -54,7 +86,7 @@ class _Wrapped(partial[Any]):
 def wrap(owner: Any, **wrappers: Callable[..., Any]) -> None:
     """Replace methods of one object. Each wrapper gets the original method as its first argument.
 
-    The wrappers replace those of an earlier training."""
+    The wrappers replace those of an earlier training. New code uses ``TrainerPatches``."""
     for name, wrapper in wrappers.items():
         method = getattr(owner, name)
         setattr(owner, name, _Wrapped(wrapper, method.args[-1] if isinstance(method, _Wrapped) else method))
@@ -78,15 +110,12 @@ class Training:
     """One call of ``fit`` or ``train``: a stage. Set ``updated`` after each update, and add the losses of its batches to ``losses``."""
 
     def __init__(self, world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
-        """Raise StateError if the trainer's ``world_size`` is not the job's, or if a value in ``unsupported`` is true."""
+        """Join the job. Raises Unsupported before it has changed anything: see ``check_support``."""
+        check_support(world_size, remedy, unsupported)
         self.run = run = current_or_start("pytorch")
         if run._session.stage.restored and not run.steps and "trainer" not in run._session.stage.parts:
             raise StateError("KeepStep: the callback restores the training itself. Remove run.restore, and pass its parts to KeepStep(...)")
         run._session.end_stage()
-        if world_size != run.world_size:
-            raise StateError(f"KeepStep: the job has {run.world_size} ranks, but the trainer uses {world_size}. {remedy}")
-        if used := [name for name, value in unsupported.items() if value]:
-            raise StateError(f"KeepStep: the callback cannot resume {used[0]}. Drop it, or use `framework: pytorch` without the callback")
         self.data = DataPosition(run)
         self.losses: list[Any] = []
         self._scores: dict[str, float] = {}  # from the validation after this update
