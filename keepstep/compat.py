@@ -5,7 +5,10 @@ from __future__ import annotations
 import sys
 from enum import Enum
 
-__all__ = ["StrEnum"]
+__all__ = ["POSSESSIVE", "StrEnum"]
+
+# After a quantifier, it saves the memory for backtracking. The pattern must match the same without it.
+POSSESSIVE = "+" if sys.version_info >= (3, 11) else ""
 
 if sys.version_info >= (3, 11):
     from enum import StrEnum

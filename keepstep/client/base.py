@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Self
 from urllib.parse import quote
+
+from typing_extensions import Self
 
 from keepstep.client.errors import BadInput
 from keepstep.client.finding import Found, find

@@ -10,11 +10,12 @@ import re
 import shlex
 from collections.abc import Sequence
 
+from keepstep.compat import POSSESSIVE
 from keepstep.rank.program import Program, parse_python
 
 SHELL = ("bash", "-eo", "pipefail", "-c")  # otherwise `python train.py | tee log` would succeed after a crash
 _INTERPRETER = re.compile(r"python(3(\.\d+)?)?")
-_QUOTED = re.compile(r"""'[^']*'|"(?:[^"\\$`]|\\["\\])*+"|\\.""", re.DOTALL)  # without anything that a shell expands
+_QUOTED = re.compile(rf"""'[^']*'|"(?:[^"\\$`]|\\["\\])*{POSSESSIVE}"|\\.""", re.DOTALL)  # without anything that a shell expands
 _SYNTAX = re.compile(r"[|&;<>()$`*?{\n\r\\]|(?:^|\s)#|(?:^|[\s=])~|^\w+=|^(?:[.!]|cd|eval|exec|exit|source|time)(?:\s|$)")
 
 

@@ -9,7 +9,9 @@ import threading
 import time
 from base64 import b64encode
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
+
+from typing_extensions import Self
 
 from keepstep.client.errors import ClientError, ServerDown
 from keepstep.client.limits import EXEC_LEASE_S

@@ -5,8 +5,11 @@ from __future__ import annotations
 import re
 from itertools import islice
 
+from keepstep.compat import POSSESSIVE
+
+_STRING = rf'"[^"\\]*{POSSESSIVE}(?:\\.[^"\\]*{POSSESSIVE})*{POSSESSIVE}(?:"|\\?\Z)'
 # Matches up to the next comma or opening bracket outside strings, without backtracking, so in linear time.
-_ENTRY = re.compile(rb'(?:[^",\[{]++|"[^"\\]*+(?:\\.[^"\\]*+)*+(?:"|\\?\Z))*+(?:[,\[{]|\Z)', re.DOTALL)
+_ENTRY = re.compile(rf'(?:[^",\[{{]+{POSSESSIVE}|{_STRING})*{POSSESSIVE}(?:[,\[{{]|\Z)'.encode(), re.DOTALL)
 
 
 def has_more_entries(data: bytes | bytearray, limit: int) -> bool:

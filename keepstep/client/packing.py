@@ -49,12 +49,14 @@ def packed(found: Survey) -> Packed:
         if size > MAX_PACKED:
             raise BadInput(f"working_dir: packs to {_mib(size)}; the limit is {_mib(MAX_PACKED)}. {_largest(found.files)}")
         target.seek(0)
-        digest = hashlib.file_digest(target, "sha256").hexdigest()
+        digest = hashlib.sha256()
+        while block := target.read(1 << 20):
+            digest.update(block)
         target.seek(0)
     except BaseException:
         target.close()
         raise
-    return Packed(digest, target)
+    return Packed(digest.hexdigest(), target)
 
 
 def within_limits(found: Survey) -> Survey:

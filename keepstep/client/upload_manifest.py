@@ -40,7 +40,7 @@ class Manifest:
 
     @classmethod
     def parse(cls, data: bytes) -> Manifest:
-        """Raises ValueError."""
+        """Raises ValueError. Only the server and the nodes parse, so this may need Python 3.11."""
         found = cls(**_ManifestReader(data).read_fields())
         if not (found.files and 0 < found.part_bytes <= PART_BYTES):
             raise ValueError(_SHAPE)

@@ -83,7 +83,7 @@ def _held_by(value: Any) -> list[Any] | None:
         return [value.func]
     if isinstance(value, torch.Tensor):
         return [value.detach().numpy()]
-    hides = isinstance(type(value).__getstate__, FunctionType) and not _is_library(type(value).__module__)
+    hides = isinstance(getattr(type(value), "__getstate__", None), FunctionType) and not _is_library(type(value).__module__)
     return [type(value), vars(value), value.__getstate__()] if hides else None
 
 
@@ -92,7 +92,8 @@ def _is_library(module: Any) -> bool:
 
 
 def _members(owner: Any) -> list[Any]:
-    return [value for name, value in vars(owner).items() if callable(value) or not name.startswith(("__", "_abc_"))]
+    members = (item for item in vars(owner).items() if not item[0].startswith("__annotate"))  # Python 3.14 adds these functions
+    return [value for name, value in members if callable(value) or not name.startswith(("__", "_abc_"))]
 
 
 def _globals(code: CodeType, space: dict[str, Any]) -> list[Any]:

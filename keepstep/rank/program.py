@@ -38,7 +38,9 @@ class Program:
 
     def execute(self) -> None:
         main = type(sys)("__main__")  # pickle and multiprocessing look up classes in it
-        main.__dict__.update(__builtins__=sys.modules["builtins"], __annotations__={})
+        main.__dict__.update(__builtins__=sys.modules["builtins"])
+        if sys.version_info < (3, 14):
+            main.__annotations__ = {}
         sys.modules["__main__"] = main
         sys.orig_argv, sys.argv = self.command, list(self.argv)
         if (first := self.path0()) is not None:
@@ -151,7 +153,8 @@ def _exit_code(stop: SystemExit) -> int:
 def _show(error: BaseException) -> None:
     """Print the traceback as Python does, but without KeepStep's frames."""
     trace = error.__traceback__
-    while trace is not None and trace.tb_frame.f_code.co_filename in (__file__, "<frozen runpy>"):
+    runpy_file = os.path.join(os.path.dirname(os.__file__), "runpy.py")  # it is frozen from Python 3.11 on
+    while trace is not None and trace.tb_frame.f_code.co_filename in (__file__, "<frozen runpy>", runpy_file):
         trace = trace.tb_next
     error.__traceback__ = trace
     try:

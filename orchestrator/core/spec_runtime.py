@@ -51,8 +51,8 @@ class Runtime(Section):
     """The environment of the ranks. Each node builds it once with uv. The job keeps the versions of its first start."""
 
     python: str | None = Field(
-        default=None, pattern=r"^3\.(1[1-9]|[2-9][0-9])(\.[0-9]{1,3})?$",
-        description='Version of Python, in quotes: "3.11" or newer; null: the node\'s. uv finds it on the node\'s PATH, or downloads it.',
+        default=None, pattern=r"^3\.[1-9][0-9](\.[0-9]{1,3})?$",
+        description='Version of Python, in quotes: "3.10" or newer; null: the node\'s. uv finds it on the node\'s PATH, or downloads it.',
     )  # fmt: skip
     packages: tuple[Annotated[Line, AfterValidator(_requirement)], ...] = Field(
         default=(), strict=False, max_length=1000,
@@ -66,7 +66,7 @@ class Runtime(Section):
     )
     image: Annotated[Line, AfterValidator(_image)] | None = Field(
         default=None,
-        description="Container image with Python 3.11 or newer to build on, or the absolute path of a .sif file. With it, `venv` is a path"
+        description="Container image with Python 3.10 or newer to build on, or the absolute path of a .sif file. With it, `venv` is a path"
         " in the image.",
     )
     setup: tuple[Annotated[str, StringConstraints(pattern=r"^[^\x00]*$", max_length=10_000)], ...] = Field(

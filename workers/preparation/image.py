@@ -97,7 +97,7 @@ def open_image(preparation: Preparation, runtime: RuntimeSpec) -> ImagePython:
     path, version, sites, scripts, search_path, variables = json.loads((described / "python.json").read_text())
     python = ImagePython(path, tuple(version), tuple(sites), described, search_path, tuple(scripts))
     if python.version < OLDEST:
-        raise UnusableJob(f"runtime.image: {path} in the image is Python {python.minor}, but KeepStep needs 3.11 or newer")
+        raise UnusableJob(f"runtime.image: {path} in the image is Python {python.minor}, but KeepStep needs 3.10 or newer")
     if runtime.python is not None and not python.has_version(runtime.python):
         raise UnusableJob(f"runtime.python: the job needs {runtime.python}, but the image has {python.minor}; remove runtime.python")
     mounts, inputs = _mounts(preparation), list_input_mounts(preparation.spec.inputs)
@@ -162,4 +162,4 @@ def _describe(images: Images, runtime: RuntimeSpec, image: str, folder: Path) ->
             return
         if not _NO_PROGRAM.search(output):
             raise CannotPrepare(f"runtime.image: {NOT_STARTED}: {' '.join(output.split())[-1000:] or f'exit code {code}'}")
-    raise UnusableJob(f"runtime.image: the image has no {candidates[0]}; add Python 3.11 or newer, or name its folder in runtime.venv")
+    raise UnusableJob(f"runtime.image: the image has no {candidates[0]}; add Python 3.10 or newer, or name its folder in runtime.venv")

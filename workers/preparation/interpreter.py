@@ -109,7 +109,7 @@ def _describe(preparation: Preparation, path: str) -> Interpreter:
         raise CannotPrepare(f"runtime: {path} does not start: {output.strip()[-500:]}")
     version, sites = json.loads(output.splitlines()[-1])
     if tuple(version) < OLDEST:
-        raise UnusableJob(f"runtime: {path} is Python {version[0]}.{version[1]}, but KeepStep needs 3.11 or newer")
+        raise UnusableJob(f"runtime: {path} is Python {version[0]}.{version[1]}, but KeepStep needs 3.10 or newer")
     return Interpreter(path, tuple(version), tuple(sites))
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from contextlib import closing
-from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -116,7 +115,7 @@ def _write_events(found: Iterable[Metric], folder: Path) -> int:
             count += len(metric["points"])
             for step, at, value, _, _ in metric["points"]:
                 summary = {"value": [{"tag": metric["name"], "simple_value": _number(value)}]}
-                writer.add_event(Event(step=step, wall_time=datetime.fromisoformat(at).timestamp(), summary=summary))
+                writer.add_event(Event(step=step, wall_time=show.parse_time(at).timestamp(), summary=summary))
     return count
 
 

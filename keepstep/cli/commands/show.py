@@ -10,7 +10,7 @@ import json
 import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from typing import TYPE_CHECKING, Any, TextIO
 
 from keepstep.cli.layout import GAP, INDENT, Table, fitting, longest_word, wrapped
@@ -148,23 +148,27 @@ def cell(value: Any) -> str:
     return str(value)
 
 
+def parse_time(at: str) -> datetime:
+    return datetime.fromisoformat(at.replace("Z", "+00:00"))  # Python 3.10 does not know Z
+
+
 def when(at: str | None) -> str | None:
     """Format an API time in the local time zone, such as `Nov 30 22:01:02`. Other years than this one are named."""
     if at is None:
         return None
-    time = datetime.fromisoformat(at).astimezone()
+    time = parse_time(at).astimezone()
     year = "" if time.year == datetime.now().year else f", {time.year}"
     return f"{time:%b} {time.day}{year} {time:%H:%M:%S}"
 
 
 def age(at: str) -> str:
     """Format the time since ``at``."""
-    return format_duration(round((datetime.now(UTC) - datetime.fromisoformat(at)).total_seconds()))
+    return format_duration(round((datetime.now(timezone.utc) - parse_time(at)).total_seconds()))
 
 
 def until(at: str) -> str:
     """Format the time until ``at``."""
-    return format_duration(round((datetime.fromisoformat(at) - datetime.now(UTC)).total_seconds()))
+    return format_duration(round((parse_time(at) - datetime.now(timezone.utc)).total_seconds()))
 
 
 def size(count: int) -> str:

@@ -59,7 +59,7 @@ class FileCache:
 
 
 def _checksum(value: bytes) -> bytes:
-    return zlib.crc32(value).to_bytes(CHECKSUM_BYTES)
+    return zlib.crc32(value).to_bytes(CHECKSUM_BYTES, "big")
 
 
 def use_job_cache() -> None:

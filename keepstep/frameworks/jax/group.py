@@ -103,7 +103,7 @@ def _initialize(*args: Any, **options: Any) -> None:
 
 def _shutdown() -> None:
     """Leave the shutdown to the exit handlers if the script is failing, as in a ``finally`` block. See ``_exit_if_failed``."""
-    error = sys.exception()
+    error = sys.exc_info()[1]
     if error is None or (isinstance(error, SystemExit) and not error.code) or not read_environment().launched:
         _jax_shutdown()
 

@@ -61,7 +61,7 @@ class Overwrites:
         """Whether a loop contains both the write and the step, but not ``run.restore``."""
         for frame in write.keys() & step.keys():
             for jump in dis.get_instructions(frame.f_code):
-                body = range(jump.argval, jump.offset + 1) if "BACKWARD" in jump.opname else range(0)
+                body = range(jump.argval, jump.offset + 1) if "JUMP" in jump.opname else range(0)  # empty for a forward jump
                 if write[frame] in body and step[frame] in body and self._restore.get(frame, -1) not in body:
                     return True
         return False

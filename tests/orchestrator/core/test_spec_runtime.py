@@ -18,7 +18,7 @@ BASE = {"name": "a", "framework": "plain", "command": ["true"]}
     ("runtime", "field", "said"),
     [
         ({"python": 3.12}, "runtime.python", "put it in quotes"),
-        ({"python": "3.10"}, "runtime.python", '"3.11" or newer'),
+        ({"python": "3.9"}, "runtime.python", '"3.10" or newer'),
         ({"packages": ["torch=2"]}, "runtime.packages.0", "is not a requirement"),
         ({"packages": ["a", "--index-url x"]}, "runtime.packages.1", "is not a requirement"),
         ({"packages": ["a @ https://me:hunter2@host/a.whl"]}, "runtime.packages.0", "put it into `secrets`"),
