@@ -12,7 +12,17 @@ from orchestrator.core.model import Attempt, Chain, Job
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_inputs import JobOutput
 from orchestrator.core.spec_sections import Section
-from workers.contract.group_spec import CheckpointPolicy, GroupSpec, InputSpec, Resources, RestartPolicy, RuntimeSpec, Success, Timeouts
+from workers.contract.group_spec import (
+    CheckpointPolicy,
+    GroupSpec,
+    InputSpec,
+    Resources,
+    RestartPolicy,
+    ResumePolicy,
+    RuntimeSpec,
+    Success,
+    Timeouts,
+)
 
 T = TypeVar("T")
 
@@ -59,6 +69,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
     if spec.one_process and resources.devices_per_node is None:
         resources = replace(resources, devices_per_node=resources.gpus_per_node or None)
     first_step = job.origin.step if job.origin else 0
+    resume = None if spec.restart.resume is None else _section(ResumePolicy, spec.restart.resume)
     return GroupSpec(
         job_id=job.id,
         attempt=attempt.number,
@@ -72,7 +83,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         storage_url=storage_url(job.id, spec, roots),
         names_storage=spec.checkpoint.storage is not None,
         checkpoint=_section(CheckpointPolicy, spec.checkpoint),
-        restart=_section(RestartPolicy, spec.restart),
+        restart=replace(_section(RestartPolicy, spec.restart), resume=resume),
         timeouts=_section(Timeouts, spec.timeouts),
         success=_section(Success, spec.success),
         outputs=dict(spec.outputs),

@@ -114,7 +114,7 @@ class JobSpec(Section):
         default_factory=Resources, validate_default=True, description="Nodes, processes, GPUs, CPU cores and memory."
     )
     checkpoint: Checkpoint = Field(default_factory=Checkpoint, description="Snapshots and checkpoints.")
-    restart: Restart = Field(default_factory=Restart, description="Restart budgets.")
+    restart: Restart = Field(default_factory=Restart, description="Restart budgets, and the arguments with which a script resumes.")
     timeouts: Timeouts = Field(default_factory=Timeouts, description="Time limits.")
     success: Success = Field(default_factory=Success, description="Conditions for success, besides exit code 0 of every rank.")
     outputs: dict[OutputName, OutputPath] = Field(

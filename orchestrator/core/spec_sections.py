@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import PurePosixPath
 from typing import Annotated, Literal, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, StringConstraints, ValidationInfo, field_validator
@@ -10,7 +11,7 @@ from pydantic.fields import FieldInfo
 from pydantic.json_schema import SkipJsonSchema
 
 from keepstep.client.exposed_secrets import has_url_secret
-from orchestrator.core.spec_values import STORED, AnyNumber, LabelName, LabelValue, OrLatest, refuse, refuse_invisible
+from orchestrator.core.spec_values import STORED, AnyNumber, Argument, LabelName, LabelValue, OrLatest, refuse, refuse_invisible
 
 HOUR = 3600.0
 MAX_NODES, MAX_WORLD_SIZE = 1024, 8192
@@ -177,8 +178,33 @@ class Checkpoint(Section):
         return value
 
 
+class Resume(Section):
+    """How a script continues from its own checkpoints."""
+
+    when: str = Field(
+        min_length=1, max_length=1000,
+        description="The files or folders that your script saves, such as `out/epoch_*`; 1 to 1000 characters, with `*`, `?`, `[]` and"
+        " `**`. The path is inside the working directory, absolute, or begins with `$KEEPSTEP_CHECKPOINT_DIR/`.",
+    )  # fmt: skip
+    args: tuple[Argument, ...] = Field(
+        default=(), strict=False, max_length=20,
+        description="Added to `command` if such a checkpoint exists: at most 20 strings of up to 200 characters. `{newest}` stands for"
+        " the path of the newest complete one.",
+    )  # fmt: skip
+
+    _when_is_visible = field_validator("when", mode="before")(refuse_invisible)
+
+    @field_validator("when")
+    @classmethod
+    def _when_can_match(cls, value: str) -> str:
+        path = PurePosixPath(value.removeprefix("$KEEPSTEP_CHECKPOINT_DIR/"))
+        if path.name in ("", "**") or ".." in path.parts or re.search(r"^~|\$|://", value.removeprefix("$KEEPSTEP_CHECKPOINT_DIR/")):
+            raise refuse("must name files or folders, such as out/epoch_*; it cannot be a URL, end in **, or contain ~, .. or variables")
+        return value
+
+
 class Restart(Section):
-    """Restart budgets within a sliding window, counted over all attempts."""
+    """Restart budgets within a sliding window, counted over all attempts, and how a script resumes by itself."""
 
     max_user_errors: int = Field(default=0, ge=0, le=1000, description="Restarts after errors in your program, 0 to 1000.")
     max_infrastructure: int = Field(
@@ -188,6 +214,9 @@ class Restart(Section):
         default=False, description="True: a metric that is NaN or infinite in 3 reports in a row counts as an error in your program."
     )
     window_hours: float = Field(default=24, gt=0, le=8760, description="Length of the window in hours, above 0, up to 8760.")
+    resume: Resume | None = Field(
+        default=None, description="{when, args}, for a script that saves its own checkpoints; null: every start runs the same command."
+    )
 
     @property
     def window_s(self) -> float:

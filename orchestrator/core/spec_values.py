@@ -75,6 +75,11 @@ def _given(value: object) -> object:
 EnvValue = Annotated[str, BeforeValidator(_given, json_schema_input_type=str | float)]
 
 
+Argument = Annotated[
+    str, StringConstraints(pattern=r"^[^\x00]*$", max_length=200), BeforeValidator(_number_as_text, json_schema_input_type=str | float)
+]
+
+
 def _split(value: object) -> object:
     if isinstance(value, str) and len(value) > MAX_TEXT_BYTES:  # splitting a long word takes quadratic time
         raise refuse(f"has {len(value)} characters; at most {MAX_TEXT_BYTES} bytes are possible, put long text into a file")

@@ -41,11 +41,18 @@ class CheckpointPolicy:
 
 
 @dataclass(frozen=True)
+class ResumePolicy:
+    when: str  # a pattern for the script's own checkpoints
+    args: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
 class RestartPolicy:
     max_user_errors: int
     max_infrastructure: int
     window_s: float
     stop_on_nan: bool = False
+    resume: ResumePolicy | None = None
 
 
 @dataclass(frozen=True)
