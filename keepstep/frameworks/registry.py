@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -49,7 +48,6 @@ class FrameworkSpec:
     module: str | None = None  # a script that has imported it uses this framework
     extra: str | None = None  # keepstep[extra] installs it
     preload: tuple[str, ...] = ()  # modules that the launcher imports before it forks ranks
-    site: str | None = None  # a folder with a sitecustomize.py, for ranks that start a new interpreter and so lack ``preload``
     after_fork: str | None = None  # "module:function" that renews, for each job, what the import in a warm launcher has fixed
     rendezvous_store: bool = False  # torch's store listens before the ranks start, and a rank gets torchrun's variables even if alone
     environment: Mapping[str, str] = field(default_factory=dict)  # defaults for the ranks of every job: plain ones may use it too
@@ -64,7 +62,7 @@ class FrameworkSpec:
     may_wait: tuple[str, ...] = ()
     shared_gpus: str = ""  # shown for a job with more ranks than GPUs
     runtime: str | None = None  # part of the path of a native library that runs collectives without a Python frame
-    # Only for a trainer, whose callback KeepStep adds: see site/sitecustomize.py.
+    # Only for a trainer.
     base: str | None = None  # the framework that it runs on. They share a warm launcher
     packages: tuple[str, ...] = ()  # that a runtime needs besides ``module``
     libraries: tuple[str, ...] = ()  # modules that training imports if they are installed, even if the script does not
@@ -84,7 +82,6 @@ def jax_variables(peers: Sequence[str], rank: int, roles: Sequence[str]) -> dict
     return {"JAX_COORDINATOR_ADDRESS": peers[0], "JAX_NUM_PROCESSES": str(len(peers)), "JAX_PROCESS_ID": str(rank)}
 
 
-_SITE = os.path.join(os.path.dirname(__file__), "site")
 BASES = {
     "pytorch": FrameworkSpec(
         strategies=(Strategy("ddp", rank_per_gpu=True),),
@@ -103,7 +100,6 @@ BASES = {
             "keepstep.frameworks.pytorch.group",
             "keepstep.run",
         ),
-        site=_SITE,
         after_fork="keepstep.frameworks.pytorch.adapter:after_fork",
         rendezvous_store=True,
         read_at_import={"torch": ("TORCH", "PYTORCH_", "ATEN_")},
@@ -148,7 +144,6 @@ BASES = {
         module="jax",
         extra="jax",
         preload=("jax", "jax.experimental.multihost_utils", "keepstep.frameworks.jax.adapter", "keepstep.data", "numpy.random"),
-        site=_SITE,
         reserved=("JAX_COORDINATOR_ADDRESS", "JAX_PROCESS_ID", "JAX_NUM_PROCESSES"),
         read_at_import={"jax": ("JAX_",)},
         may_wait=("(jax/experimental/multihost_utils.py", "(jax/_src/array.py", "block_until_ready (jax/", "(keepstep/frameworks/jax"),

@@ -14,7 +14,6 @@ import signal
 import sys
 from pathlib import Path
 
-from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.frameworks.site import sitecustomize
 from keepstep.frameworks.trials import seed_libraries
 from keepstep.launcher.drills import install_drill_handlers
@@ -63,10 +62,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     _allow_tracing()
     command = rank_command(config.framework, config.command, int(order.env.get("LOCAL_RANK", 0)))
     program = parse_python(command)
-    row = FRAMEWORKS[framework := order.env.get("KEEPSTEP_FRAMEWORK", config.framework)]
-    hooks = {"PYTHONPATH": os.pathsep.join(filter(None, (row.site, os.environ.get("PYTHONPATH"))))} if row.site else {}
-    if program is None or cold or row.base:  # a script may run its trainer in a subprocess
-        os.environ.update(hooks)
+    sitecustomize.export_hooks()
     if program is None:
         return _execute(command, error_file)
     facts = json.dumps({"shm": config.shm, "rank": order.rank, "cwd": os.getcwd(), "secret": order.secret, "doubtful": order.doubtful})
@@ -74,12 +70,12 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
         return _execute(cold_command(program, facts), error_file)
     install_drill_handlers()
     set_library_ranks()
-    sitecustomize.install(framework if row.base else None)
+    sitecustomize.install()
     _draw_seeds()
     if "KEEPSTEP_TRIAL" in os.environ and order.generation == 0:  # trials begin alike, but restart like any job
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
     environment = dict(os.environ)
-    _watch_imports(config, order.rank, cold_command(program, facts), environment | hooks)
+    _watch_imports(config, order.rank, cold_command(program, facts), environment)
     return run(program, lambda error: report_error(error, facts, environment))
 
 

@@ -12,7 +12,7 @@ import wandb
 from mlflow import MlflowClient
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.frameworks.site import sitecustomize
 from tests.keepstep.warm import Warm
 
 
@@ -71,7 +71,7 @@ def test_a_new_interpreter_reopens_the_folders_of_its_job(tmp_path: Path) -> Non
     code += "from tensorboardX import SummaryWriter as W; print(W().logdir, W().logdir, W('own').logdir)"
 
     def folders(job: str) -> list[str]:
-        env = os.environ | {"PYTHONPATH": str(FRAMEWORKS["pytorch"].site), "KEEPSTEP_JOB_ID": job}
+        env = os.environ | {"PYTHONPATH": sitecustomize.FOLDER, "KEEPSTEP_JOB_ID": job}
         return subprocess.check_output([sys.executable, "-c", code], env=env, cwd=tmp_path, text=True).split()
 
     first = folders("job")

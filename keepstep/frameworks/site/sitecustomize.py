@@ -1,91 +1,144 @@
-"""Loads KeepStep's hooks right after a rank has imported its framework or a tracker. A new interpreter finds this file on PYTHONPATH.
+"""Runs KeepStep's hooks right after a process of a job has imported a library. A new interpreter finds this file on its path.
 
-It must not import the framework itself, because the script may set variables first.
+It imports no library itself, because the script may set variables first. A job may start any interpreter, so this file runs on Python 3.6.
 """
 
 import os
 import sys
 from importlib import import_module
-from importlib.machinery import ModuleSpec, SourceFileLoader
-from importlib.util import find_spec
-from types import ModuleType
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 
-_TRAINERS = "keepstep.frameworks.trainers.automatic"
-_LIGHTNING = ("lightning.pytorch.trainer.trainer", "pytorch_lightning.trainer.trainer")
-# By module: our module to import after it, a function there that takes it, and what goes wrong without them.
-_HOOKS = {
-    "jax": ("keepstep.frameworks.jax.group", "", "JAX cannot find the other ranks by itself"),
-    "torch": ("keepstep.frameworks.pytorch.group", "", "Other users could connect to the process groups of this program"),
-    "transformers.trainer": (_TRAINERS, "hook_transformers", "The training state will not be saved"),
-    **dict.fromkeys(_LIGHTNING, (_TRAINERS, "hook_lightning", "The training state will not be saved")),
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+FOLDER = os.path.dirname(os.path.abspath(__file__))
+CALLBACKS_VARIABLE = "KEEPSTEP_CALLBACKS"  # "0": no trainer gets KeepStep's callback unasked
+FOLDER_VARIABLE = "KEEPSTEP_SITE"
+PYTHON_VARIABLE = "KEEPSTEP_PYTHON"  # the job's own interpreter
+
+
+class Hook:
+    """``target``: a module in ``keepstep.frameworks`` to import. After a colon may follow its function that takes the library's module.
+    ``purpose``: a phrase that can follow "KeepStep cannot". ``trains``: for a hook that adds a callback, "Class.method" in the module."""
+
+    def __init__(self, target: str, purpose: str = "add its callback", trains: str = "") -> None:
+        self.target, self.purpose, self.trains = target, purpose, trains
+
+
+_SAME_RUN = "continue the tracker's run after a restart"
+HOOKS = {
+    "jax": Hook("jax.group", "tell JAX where the other ranks are"),
+    "torch": Hook("pytorch.group", "count steps or keep other users out of process groups"),
+    "transformers.trainer": Hook("trainers.automatic:hook_transformers", trains="Trainer.train"),
+    "lightning.pytorch.trainer.trainer": Hook("trainers.automatic:hook_lightning", trains="Trainer.fit"),
+    "pytorch_lightning.trainer.trainer": Hook("trainers.automatic:hook_lightning", trains="Trainer.fit"),
+    "wandb": Hook("trackers.wandb:hook", _SAME_RUN),
+    "mlflow.tracking.client": Hook("trackers.mlflow:hook", _SAME_RUN),
+    "torch.utils.tensorboard.writer": Hook("trackers.tensorboard:hook_writer", _SAME_RUN),
+    "tensorboardX.writer": Hook("trackers.tensorboard:hook_writer", _SAME_RUN),
+    "transformers.integrations.integration_utils": Hook("trackers.tensorboard:hook_transformers", _SAME_RUN),
+    "lightning.fabric.loggers.tensorboard": Hook("trackers.tensorboard:hook_lightning", _SAME_RUN),
+    "lightning_fabric.loggers.tensorboard": Hook("trackers.tensorboard:hook_lightning", _SAME_RUN),
 }
-_MODULES = {"jax": ("jax",), "pytorch": ("torch",), "transformers": ("torch", "transformers.trainer"), "lightning": ("torch", *_LIGHTNING)}
-# By module: our module in ``trackers``, and the function there that takes it.
-_TRACKERS = {
-    "wandb": ("wandb", "hook"),
-    "mlflow.tracking.client": ("mlflow", "hook"),
-    "transformers.integrations.integration_utils": ("tensorboard", "hook_transformers"),
-    **dict.fromkeys(("torch.utils.tensorboard.writer", "tensorboardX.writer"), ("tensorboard", "hook_writer")),
-    **dict.fromkeys(("lightning.fabric.loggers.tensorboard", "lightning_fabric.loggers.tensorboard"), ("tensorboard", "hook_lightning")),
-}
+_OLDEST_PYTHON = (3, 10)
+_STEP_DOWN = """import sys
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.rank.protection import step_down
+step_down(ProtectionReport(ProtectionLevel.NONE, *sys.argv[1:]))"""
 
 
-def install(framework: "str | None") -> None:
-    """Hook the modules of the trackers, and of the framework unless it is None: loaded ones now, and the others after their import."""
-    names = (*_TRACKERS, *(() if framework is None else _MODULES.get(framework, _MODULES["jax"])))
-    for name in sys.modules.keys() & names:
-        _hook(name)
-    sys.meta_path.insert(0, _Finder(names))
+def install() -> None:
+    """Hook the libraries that are loaded now, and the others after their import."""
+    loaded = [name for name in HOOKS if sys.modules.get(name)]
+    sys.meta_path.insert(0, _LibraryFinder())
+    for name in loaded:
+        _run_hook(HOOKS[name], sys.modules[name])
 
 
-def _hook_tracker(name: str) -> None:
-    ours, function = _TRACKERS[name]
-    try:
-        getattr(import_module(f"keepstep.frameworks.trackers.{ours}"), function)(sys.modules[name])
-    except (ImportError, AttributeError) as error:
-        print(f"keepstep: A restart will begin a new run in {ours} ({error}). Give the run a fixed id or folder", file=sys.stderr)
+def export_hooks() -> None:
+    """Make each interpreter that this process starts run this file."""
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (FOLDER, os.environ.get("PYTHONPATH"))))
+    os.environ[FOLDER_VARIABLE] = FOLDER
+    os.environ[PYTHON_VARIABLE] = sys.executable
 
 
-def _hook(name: str) -> None:
-    if name in _TRACKERS:
-        _hook_tracker(name)
+def _run_hook(hook: Hook, library: "Any") -> None:
+    if hook.trains and os.environ.get(CALLBACKS_VARIABLE) == "0":
         return
-    ours, function, consequence = _HOOKS[name]
+    remedy = "Run the script with Python 3.10 or newer, and install numpy and xxhash there"
     try:
-        hooks = import_module(ours)
-    except ImportError as error:
-        extra = name.partition(".")[0].removeprefix("pytorch_")
-        print(f"keepstep: {consequence} ({error}). Install keepstep[{extra}] in {sys.prefix}", file=sys.stderr)
-        return
-    if function:
-        getattr(hooks, function)(sys.modules[name])
+        _check_interpreter()
+        remedy = "Use a version of the library that KeepStep supports"
+        module, _, function = hook.target.partition(":")
+        ours = import_module(f"keepstep.frameworks.{module}")
+        if function:
+            getattr(ours, function)(library)
+    except Exception as error:
+        reason = f"KeepStep cannot {hook.purpose}, because its hook for {library.__name__} failed in {sys.executable}: {error!r}"
+        if not _step_down_at_training(library, hook.trains, reason, remedy):
+            print(f"keepstep: {reason}. {remedy}", file=sys.stderr, flush=True)
 
 
-class _Loader(SourceFileLoader):
-    def exec_module(self, module: ModuleType) -> None:
+def _check_interpreter() -> None:
+    """Raise ImportError if KeepStep cannot run here. Callbacks load when training begins, which is too late to find that out."""
+    if sys.version_info < _OLDEST_PYTHON:
+        raise ImportError(f"Python {sys.version.split()[0]} is too old")
+    import_module("numpy")
+    import_module("xxhash")
+
+
+def _step_down_at_training(library: "Any", trains: str, reason: str, remedy: str) -> bool:
+    """Lower the job's protection once the method ``trains`` runs, because many programs only import it. Return whether it exists."""
+    class_name, _, method = trains.partition(".")
+    trainer = vars(library).get(class_name)
+    original = getattr(trainer, method, None)
+    if original is None or PYTHON_VARIABLE not in os.environ:
+        return False
+    python = os.environ[PYTHON_VARIABLE]  # it can import KeepStep, even if this interpreter cannot
+
+    def train(*args: "Any", **options: "Any") -> "Any":
+        import_module("subprocess").check_call([python, "-c", _STEP_DOWN, reason, remedy])  # it fails if the job demands more
+        return original(*args, **options)
+
+    setattr(trainer, method, import_module("functools").wraps(original)(train))
+    return True
+
+
+class _HookingLoader(SourceFileLoader):
+    def exec_module(self, module: "Any") -> None:
         super().exec_module(module)
-        _hook(self.name)
+        _run_hook(HOOKS[self.name], module)
 
 
-class _Finder:
-    def __init__(self, names: "tuple[str, ...]") -> None:
-        self.names, self.searching = names, False
+class _LibraryFinder:
+    is_searching = False
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> "ModuleSpec | None":
-        if name not in self.names or self.searching:
+        if name not in HOOKS or self.is_searching or name in sys.modules:
             return None
-        self.searching = True
+        from importlib.util import find_spec
+
+        self.is_searching = True
         try:
             spec = find_spec(name)
         finally:
-            self.searching = False
+            self.is_searching = False
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
-            spec.loader = _Loader(name, spec.loader.path)
+            spec.loader = _HookingLoader(name, spec.loader.path)
         return spec
 
 
+class _KeepStepFinder:
+    """Gives KeepStep to an interpreter that lacks it, such as one that the job's shell script has activated."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> "ModuleSpec | None":
+        return PathFinder.find_spec(name, [FOLDER.rsplit(os.sep, 3)[0]]) if name == "keepstep" else None
+
+
 if __name__ == "sitecustomize":
-    install(os.environ.get("KEEPSTEP_FRAMEWORK", ""))
-    sys.path.remove(os.path.dirname(__file__))
+    sys.meta_path.append(_KeepStepFinder())
+    install()
+    sys.path[:] = [entry for entry in sys.path if entry != FOLDER]
     del sys.modules[__name__]
     import_module(__name__)  # the one that this file hides; Python ignores the error if there is none
