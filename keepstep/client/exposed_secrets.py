@@ -9,6 +9,7 @@ import re
 from collections.abc import Mapping
 from urllib.parse import unquote_plus
 
+from keepstep.compat import POSSESSIVE
 from keepstep.rank.mask import MIN_BYTES
 
 _NAMES = "TOKEN|PASSWORD|PASSWD|SECRET|KEY"
@@ -16,7 +17,7 @@ _IN_QUERY = f"{_NAMES}|PASS|PWD|SIG|SIGNATURE|CREDENTIAL"
 SECRET_NAME = re.compile(f"({_NAMES})$", re.IGNORECASE)
 SECRET_IN_QUERY = re.compile(f"({_IN_QUERY})$", re.IGNORECASE)
 LONGEST_PASSWORD = 1000
-_AT_END = re.compile(rf"://[^/:]*:(?!\d*/)\S{{1,{LONGEST_PASSWORD}}}+\Z")  # in host:port/path@x, the @ does not follow a password
+_AT_END = re.compile(rf"://[^/:]*:(?!\d*/)\S{{1,{LONGEST_PASSWORD}}}{POSSESSIVE}\Z")  # in host:port/path@x, no password precedes the @
 _PARAMETER = re.compile(f"(^|&)[^=&]*({_IN_QUERY})=[^&]", re.IGNORECASE)
 
 

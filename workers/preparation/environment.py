@@ -19,6 +19,7 @@ import time
 from functools import partial
 from pathlib import Path
 
+from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 import keepstep
@@ -57,8 +58,28 @@ def prepare_runtime(preparation: Preparation, runtime: RuntimeSpec, is_first: bo
     folder = preparation.keep(entry)
     if runtime.setup:
         _require_same_packages(preparation, (folder / PACKAGES).read_text())
+    if runtime.inherits and is_first:
+        _report_replaced(preparation, interpreter, folder / f"venv/lib/python{interpreter.minor}/site-packages")
     preparation.log(f"the runtime is {folder / 'venv'}")
     return Runtime(uv.prefix, str(folder / "venv/bin/python"), _variables(preparation, folder / "venv", runtime, interpreter))
+
+
+def _report_replaced(preparation: Preparation, base: Interpreter, site: Path) -> None:
+    """Name the frameworks of ``base`` that the job's own packages hide."""
+    modules = tuple(module for module in base.frameworks if (site / module / "__init__.py").exists() or any(site.glob(f"{module}-*-info")))
+    if not modules:
+        return
+    own = Interpreter(base.path, base.version, (str(site),), modules)
+    preparation.replaced_frameworks = (
+        f"The job's packages need {_list_versions(own, modules)}, so it does not use the installed {_list_versions(base, modules)}. "
+        "If you did not intend that, loosen the versions in `runtime`; `keepstep logs --preparation` shows any conflict"
+    )
+    preparation.log(preparation.replaced_frameworks)
+
+
+def _list_versions(interpreter: Interpreter, modules: tuple[str, ...]) -> str:
+    names = {name: f"{package.name} {package.version}" for name, package in interpreter.packages().items()}
+    return ", ".join(names.get(canonicalize_name(module), module) for module in modules)
 
 
 def _key(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock, interpreter: Interpreter) -> str:
@@ -108,8 +129,9 @@ def _build(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock,
     site = venv / f"lib/python{interpreter.minor}/site-packages"
     (site / "keepstep").symlink_to(KEEPSTEP)
     if runtime.inherits:
-        (site / "inherited.pth").write_text("".join(f"import site; site.addsitedir({place!r})\n" for place in interpreter.sites))
+        (site / "inherited.pth").write_text(interpreter.path_file)
     env = _variables(preparation, venv, runtime, interpreter)
+    env["UV_COMPILE_BYTECODE"] = uv.variables.get("UV_COMPILE_BYTECODE", "1")
     if runtime.setup:  # it may edit installed files, and hard links would spread that to other environments
         env["UV_LINK_MODE"] = "copy"
     if locked.packages:
@@ -189,7 +211,7 @@ def _set_up(
 
 
 def _freeze(folder: Path) -> None:
-    """Make the environment read-only, except for Python's bytecode. Compiling all of it now would take longer than the installation."""
+    """Make the environment read-only, except for Python's bytecode. uv does not compile editable packages."""
     caches = [Path(place, "__pycache__") for place, _, files in os.walk(folder) if any(name.endswith(".py") for name in files)]
     for cache in caches:
         cache.parent.chmod(0o755)

@@ -29,7 +29,7 @@ from workers.preparation import engines
 from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
 from workers.preparation.engines import APPTAINER, ENGINE, ENGINES, OPTIONS, Engine
 from workers.preparation.input_mounts import list_input_mounts
-from workers.preparation.interpreter import OLDEST, Interpreter
+from workers.preparation.interpreter import FIND_PACKAGES, OLDEST, Interpreter
 from workers.preparation.pulling import Images
 from workers.preparation.uv import index_variables
 from workers.system.private_files import make_private
@@ -38,14 +38,14 @@ from workers.system.unix_users import own
 
 _NO_PROGRAM = re.compile(r"executable file.* not found|(exec|stat)\b.*python3?\b.*no such file or directory", re.IGNORECASE)
 # Old versions of Python must get far enough to name their version.
-_DESCRIBE = """
-import glob, json, os, shutil, sys
-sites, scripts = [p for p in sys.path if p.endswith("-packages") and os.path.isdir(p)], {}
+_DESCRIBE = f"""{FIND_PACKAGES}
+import glob, json, shutil
+scripts = dict()
 for number, site in enumerate(sites):
     for info in glob.glob(site + "/*-info"):
         copy = os.path.join(sys.argv[1], "packages", str(number), os.path.basename(info))
         os.makedirs(copy)
-        for file in [info] + [os.path.join(info, name) for name in ("METADATA", "PKG-INFO", "requires.txt")]:
+        for file in [info] + [os.path.join(info, name) for name in ("METADATA", "PKG-INFO", "RECORD", "entry_points.txt", "requires.txt")]:
             if os.path.isfile(file):
                 shutil.copyfile(file, os.path.join(copy, "PKG-INFO" if file == info else os.path.basename(file)))
 search_path, own = os.environ.get("PATH", os.defpath), os.path.dirname(sys.executable)
@@ -57,7 +57,7 @@ for folder in [own] + search_path.split(":"):
             if head[0].startswith(b"#!") and (own + "/python").encode() in b" ".join(head):
                 scripts.setdefault(os.path.basename(file), file)
 with open(os.path.join(sys.argv[1], "python.json"), "w") as result:
-    json.dump([sys.executable, sys.version_info[:3], sites, sorted(scripts.values()), search_path, sorted(os.environ)], result)
+    json.dump([sys.executable, sys.version_info[:3], sites, frameworks, sorted(scripts.values()), search_path, dict(os.environ)], result)
 """
 
 
@@ -77,7 +77,7 @@ class ImagePython(Interpreter):
 
     def packages(self) -> dict[str, Distribution]:
         copies = tuple(str(self.described / f"packages/{number}") for number in range(len(self.sites)))
-        return Interpreter(self.path, self.version, copies).packages()
+        return Interpreter(self.path, self.version, copies, self.frameworks).packages()
 
     def scripts(self) -> list[Path]:
         return [Path(program) for program in self.programs]
@@ -92,10 +92,10 @@ def open_image(preparation: Preparation, runtime: RuntimeSpec) -> ImagePython:
     env |= {"TMPDIR": os.environ["TMPDIR"]} if "TMPDIR" in os.environ else {}
     images = Images(preparation, engine, env)
     image, content = images.of_job(runtime.image)
-    name = f"image-{hashlib.sha256(repr((content, engine.name, engine.options, runtime.venv)).encode()).hexdigest()[:32]}"
+    name = f"image-{hashlib.sha256(repr((content, engine.name, engine.options, runtime.venv, _DESCRIBE)).encode()).hexdigest()[:32]}"
     described = preparation.keep(preparation.entry(name, "its image", partial(_describe, images, runtime, image)))
-    path, version, sites, scripts, search_path, variables = json.loads((described / "python.json").read_text())
-    python = ImagePython(path, tuple(version), tuple(sites), described, search_path, tuple(scripts))
+    path, version, sites, frameworks, scripts, search_path, variables = json.loads((described / "python.json").read_text())
+    python = ImagePython(path, tuple(version), tuple(sites), tuple(frameworks), described, search_path, tuple(scripts))
     if python.version < OLDEST:
         raise UnusableJob(f"runtime.image: {path} in the image is Python {python.minor}, but KeepStep needs 3.10 or newer")
     if runtime.python is not None and not python.has_version(runtime.python):

@@ -6,10 +6,12 @@ import json
 import os
 import sys
 import zipfile
+from collections.abc import Iterable
 from dataclasses import dataclass
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
 
+from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion, Version
 
@@ -17,24 +19,41 @@ from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
 from workers.preparation.uv import Uv, end_search_at
 
 OLDEST = (3, 10)
-_DESCRIBE = """
+# A runtime keeps the installed versions of these modules if it can. In a conflict, the first ones win.
+FRAMEWORK_MODULES = (
+    "torch", "tensorflow", "jaxlib", "jax", "torchvision", "torchaudio", "numpy", "keras", "tf_keras", "deepspeed", "transformers",
+    "accelerate", "lightning", "pytorch_lightning",
+)  # fmt: skip
+FIND_PACKAGES = f"""
 import os, sys
+sites, frameworks = [p for p in sys.path if p.endswith("-packages") and os.path.isdir(p)], []
+if sys.version_info >= {OLDEST}:
+    from importlib.util import find_spec
+    frameworks = [name for name in {FRAMEWORK_MODULES} if getattr(find_spec(name), "origin", None)]
+"""
+_DESCRIBE = f"""{FIND_PACKAGES}
 print()
-print(repr([list(sys.version_info[:3]), [p for p in sys.path if p.endswith("-packages") and os.path.isdir(p)]]).replace("'", '"'))
+print(repr([list(sys.version_info[:3]), sites, frameworks]).replace("'", '"'))
 """
 
 
 @dataclass(frozen=True)
 class Interpreter:
-    """``sites``: its folders of packages, in the order of its path."""
+    """``sites``: its folders of packages, in the order of its path. ``frameworks``: the FRAMEWORK_MODULES that it can import."""
 
     path: str
     version: tuple[int, int, int]
     sites: tuple[str, ...]
+    frameworks: tuple[str, ...]
 
     @property
     def minor(self) -> str:
         return f"{self.version[0]}.{self.version[1]}"
+
+    @property
+    def path_file(self) -> str:
+        """The text of a .pth file with which another environment finds its packages."""
+        return "".join(f"import site; site.addsitedir({place!r})\n" for place in self.sites)
 
     def has_version(self, wanted: str) -> bool:
         """``wanted``: such as "3.12" or "3.12.4"."""
@@ -45,7 +64,9 @@ class Interpreter:
         return [f"{site}/{name}" for site in self.sites for name in sorted(os.listdir(site)) if name.endswith("-info")]
 
     def packages(self) -> dict[str, Distribution]:
-        """Return its packages by canonical name, without those that no resolver could use."""
+        """Return its packages by canonical name, without those that no resolver could use.
+
+        A framework is also there under its usual name if another package provides it, as tensorflow-cpu does."""
         found: dict[str, Distribution] = {}
         for package in distributions(path=list(self.sites)):
             metadata = package.metadata
@@ -54,11 +75,23 @@ class Interpreter:
                 found.setdefault(canonicalize_name(metadata["Name"]), package)
             except (InvalidVersion, TypeError):
                 continue
+        for module in self.frameworks:
+            name = canonicalize_name(module)
+            if name not in found and (provider := _find_provider(module, found.values())):
+                found[name] = provider
         return found
 
     def scripts(self) -> list[Path]:
         """Return the programs that it runs, such as ``torchrun``."""
         return [file for file in Path(self.path).parent.iterdir() if _is_python_script(file, file.parent)]
+
+
+def _find_provider(module: str, packages: Iterable[Distribution]) -> Distribution | None:
+    for package in packages:
+        files = (package.read_text("RECORD") or "").splitlines()
+        if any(file.startswith(f"{module}/__init__.py,") for file in files):
+            return package
+    return None
 
 
 def _is_python_script(file: Path, folder: Path) -> bool:
@@ -107,22 +140,42 @@ def _describe(preparation: Preparation, path: str) -> Interpreter:
     code, output = preparation.run([path, "-E", "-c", _DESCRIBE], preparation.tmp, preparation.env, quiet=True)
     if code != 0:
         raise CannotPrepare(f"runtime: {path} does not start: {output.strip()[-500:]}")
-    version, sites = json.loads(output.splitlines()[-1])
+    version, sites, frameworks = json.loads(output.splitlines()[-1])
     if tuple(version) < OLDEST:
         raise UnusableJob(f"runtime: {path} is Python {version[0]}.{version[1]}, but KeepStep needs 3.10 or newer")
-    return Interpreter(path, tuple(version), tuple(sites))
+    return Interpreter(path, tuple(version), tuple(sites), tuple(frameworks))
 
 
-def write_stand_ins(packages: dict[str, Distribution], folder: Path) -> None:
-    """Write a wheel with only the metadata of each package. uv cannot see installed packages, but it can choose these."""
+def write_stand_ins(base: Interpreter, packages: dict[str, Distribution], folder: Path) -> None:
+    """Write a wheel with only the metadata of each package. uv cannot see installed packages, but it can choose these.
+
+    It may also install one to build a source package. So each leads to the real packages and programs of ``base``."""
+    programs = os.pathsep + os.path.dirname(base.path)
+    path_file = f"{base.path_file}import os; os.environ['PATH'] += {programs!r}\n"
     folder.mkdir()
     for name, package in packages.items():
         metadata = package.metadata
         stem = f"{name.replace('-', '_')}-{Version(metadata['Version'])}"
         lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {metadata['Version']}"]
         lines += [f"Provides-Extra: {extra}" for extra in metadata.get_all("Provides-Extra") or ()]
-        lines += [f"Requires-Dist: {requirement}" for requirement in package.requires or ()]
+        requirements = package.requires or []
+        if name.replace("-", "_") in base.frameworks:  # or uv would replace it for a conflict that the job has not caused
+            requirements = [text for text in requirements if _is_met_or_optional(text, packages)]
+        lines += [f"Requires-Dist: {text}" for text in requirements]
         with zipfile.ZipFile(folder / f"{stem}-py3-none-any.whl", "w") as wheel:
             wheel.writestr(f"{stem}.dist-info/METADATA", "\n".join(lines) + "\n")
             wheel.writestr(f"{stem}.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
             wheel.writestr(f"{stem}.dist-info/RECORD", "")
+            wheel.writestr(f"{stem}.dist-info/entry_points.txt", package.read_text("entry_points.txt") or "")
+            wheel.writestr(f"{stem}.pth", path_file)
+
+
+def _is_met_or_optional(text: str, packages: dict[str, Distribution]) -> bool:
+    try:
+        needed = Requirement(text)
+    except InvalidRequirement:
+        return False
+    if "extra" in str(needed.marker):
+        return True
+    package = packages.get(canonicalize_name(needed.name))
+    return package is not None and needed.specifier.contains(package.version, prereleases=True)

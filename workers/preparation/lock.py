@@ -47,6 +47,11 @@ class Lock:
             raise ValueError("KeepStep did not write it") from error
 
     @property
+    def versions(self) -> dict[str, str]:
+        """Of its own and the inherited packages. A folder has an empty one."""
+        return self.inherited | {package["name"]: package.get("version", "") for package in self.packages}
+
+    @property
     def text(self) -> str:
         ours = {name: value for name, value in vars(self).items() if name != "packages"}
         return tomli_w.dumps({"lock-version": "1.0", "created-by": "keepstep", "packages": self.packages, "tool": {"keepstep": ours}})

@@ -6,7 +6,9 @@ import contextlib
 import hashlib
 import tempfile
 import time
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from importlib.metadata import Distribution
 from pathlib import Path
 
@@ -29,6 +31,7 @@ LARGEST_LOCK = 32 << 20
 FIRST_NODE_S = 120.0  # the others wait this long for its lock, so that a thousand nodes do not ask the index at once
 POLL_S, LONGEST_POLL_S = 0.01, 2.0
 REUSE_S = 600.0  # equal jobs share a resolution for at most this long
+STAND_INS, EXCLUDED = "installed", "excluded.txt"  # beside the copy of the code
 OF_KEEPSTEP = ("numpy>=1.23", "xxhash>=3")  # what a rank imports; it gets the node's own KeepStep
 
 
@@ -91,12 +94,16 @@ def _resolve(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, interpreter
     end_search_at(scratch)
     bundle.unpack(spec.bundle_url if runtime.reads_code else None, code)
     wanted = wanted_by(runtime, uv, interpreter, code)
-    row = FRAMEWORKS[spec.framework]
-    for package in filter(None, (row.module, *row.packages)):
-        if not wanted.names & {package, f"{package}-cpu", f"{package}-rocm", f"pytorch-{package}"}:
-            wanted.lines.append(package)
     installed = interpreter.packages() if runtime.inherits else {}
-    found = _compile(uv, wanted, interpreter, installed, earlier, code)
+    frameworks: list[str] = [canonicalize_name(module) for module in interpreter.frameworks if runtime.inherits]
+    wanted.lines += _missing_frameworks(spec.framework, wanted.names, frameworks)
+    without_metadata = set(frameworks) - installed.keys() - wanted.names
+    (scratch / EXCLUDED).write_text("\n".join(["keepstep", "keepstep-server", *without_metadata]))
+    write_stand_ins(interpreter, installed, scratch / STAND_INS)
+    available = {name: str(Version(package.version)) for name, package in installed.items()}
+    preferred = available | (earlier.versions if earlier else {})  # a retry keeps the versions of its parent
+    kept = [name for name in frameworks if name in available and preferred[name] == available[name]]
+    found = _keep_installed(kept, partial(_compile, uv, wanted, interpreter, available, earlier, code), preparation.log)
     if name := lock.keep_allowed_files(found, wanted.hashes):
         raise UnusableJob(f"runtime: the index has no file of {name} with a hash that your requirements allow; check where it comes from")
     sources = sorted({str(path.relative_to(code)) for word in lock.sources(found.packages, runtime.setup) for path in _named(code, word)})
@@ -104,15 +111,41 @@ def _resolve(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, interpreter
     return lock.without_secrets(replace(found, indexes=wanted.indexes, warnings=_broken_by(found, installed)), uv.secrets)
 
 
+def _missing_frameworks(framework: str, asked: set[str], importable: list[str]) -> list[str]:
+    """Return the packages that the job's framework needs, and that the job has not asked for."""
+    row, missing = FRAMEWORKS[framework], []
+    for package in filter(None, (row.module, *row.packages)):
+        names = (package, f"{package}-cpu", f"{package}-rocm", f"pytorch-{package}")
+        if asked.isdisjoint(names):
+            missing.append(next((name for name in names if name in importable), package))
+    return missing
+
+
+def _keep_installed(names: list[str], resolve: Callable[[list[str]], Lock], log: Callable[[str], None]) -> Lock:
+    """Return a lock that replaces only those of ``names`` that the job's requirements rule out. ``resolve`` gets the ones to keep."""
+    if names:
+        with contextlib.suppress(UnusableJob):
+            return resolve(names)
+        log("trying again, now with other versions of the installed frameworks too")
+    found = resolve([])
+    kept: list[str] = []
+    for name in names:
+        with contextlib.suppress(UnusableJob):
+            if any(package["name"] == name for package in found.packages):
+                found = resolve([*kept, name])
+            kept.append(name)
+    return found
+
+
 def _compile(
-    uv: Uv, wanted: Wanted, interpreter: Interpreter, installed: dict[str, Distribution], earlier: Lock | None, code: Path
+    uv: Uv, wanted: Wanted, interpreter: Interpreter, available: dict[str, str], earlier: Lock | None, code: Path, kept: list[str]
 ) -> Lock:
-    available = {name: str(Version(package.version)) for name, package in installed.items()}
+    """``available``: the versions of the installed packages. Those in ``kept`` must stay, and the others are preferred."""
     tested = {name.replace("_", "-"): f"{version}.0" for name, version in TESTED.items()}
-    write_stand_ins(installed, stand_ins := code.parent / "installed")
-    (excluded := code.parent / "excluded.txt").write_text("keepstep\nkeepstep-server\n")
+    stand_ins, excluded = code.parent / STAND_INS, code.parent / EXCLUDED
+    (code / ".keepstep.kept").write_text("".join(f"{name}=={available[name]}\n" for name in kept))
     (code / "uv.toml").write_text("")  # the job's own would count only if its code happens to be unpacked
-    (code / ".keepstep.in").write_text("\n".join([*wanted.lines, *OF_KEEPSTEP]))
+    (code / ".keepstep.in").write_text("\n".join([*wanted.lines, *OF_KEEPSTEP, "-c .keepstep.kept"]))
     (code / lock.NAME).write_text(lock.preferences(tested | available, earlier and lock.with_secrets(earlier, uv.secrets)))
     env = wanted.env | {"UV_FIND_LINKS": ",".join(filter(None, (stand_ins.as_uri(), uv.variables.get("UV_FIND_LINKS"))))}
     options = ("--quiet", "--python", interpreter.path, "--excludes", excluded, "--output-file", lock.NAME)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import xxhash
 from uv import find_uv_bin
 
 from tests.workers.local_agents import NO_SECRETS, led, led_spec
@@ -75,6 +76,7 @@ def test_a_runtime_has_its_packages_and_keepstep_and_nothing_of_the_node(node: N
     venv = Path(runtime.env["VIRTUAL_ENV"])
     writable = {path.name for path in venv.rglob("*") if not path.is_symlink() and path.stat().st_mode & 0o222 and path.suffix != ".pyc"}
     assert writable == {"__pycache__"}
+    assert any(venv.rglob("base.*.pyc"))  # nothing has imported it
 
 
 @pytest.mark.slow
@@ -221,7 +223,7 @@ def test_inheriting_installs_only_what_is_missing_or_differs(node: Node, index: 
     assert ([package["name"] for package in locked.packages], locked.inherited["torch"]) == (["pathspec", "trainer"], installed("torch"))
     assert version(runtime, "pathspec") == "0.1"
     assert installed("pathspec") != "0.1"
-    assert output(runtime, "python", "-c", "import xxhash; print(xxhash.__file__)").startswith(sys.prefix)
+    assert output(runtime, "python", "-c", "import xxhash; print(xxhash.__file__)") == xxhash.__file__
     assert runtime.python in Path(runtime.env["VIRTUAL_ENV"], "bin/torchrun").read_text()
     Path(given.storage_url, "pylock.toml").write_text(replace(locked, inherited={"torch": "1.0"}).text)
     with pytest.raises(CannotPrepare, match=r"inherited torch 1\.0 when it first started, but this node has torch 2") as caught:

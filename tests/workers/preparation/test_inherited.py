@@ -1,0 +1,88 @@
+"""A runtime keeps the frameworks of the environment that it builds on, and can build source packages there."""
+
+from __future__ import annotations
+
+import io
+import subprocess
+import sys
+import tarfile
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from uv import find_uv_bin
+
+from tests.workers.preparation.index import Index, serving_index, wheel
+from tests.workers.preparation.nodes import Node, job, version
+
+pytestmark = pytest.mark.slow
+BACKEND = """
+import os, shutil, subprocess, compiler
+def build_wheel(folder, *_, **__):
+    subprocess.run(["show-compiler"], check=True)
+    return os.path.basename(shutil.copy("parser-1.0-py3-none-any.whl", folder))
+"""
+
+
+@pytest.fixture
+def index() -> Iterator[Index]:
+    with serving_index() as serving:
+        for name in ("numpy", "xxhash", "torch", "tensorflow", "jax", "transformers", "lightning"):
+            serving.publish(name, "99.0")
+        yield serving
+
+
+@pytest.fixture
+def node(tmp_path: Path, index: Index) -> Iterator[Node]:
+    with closing(Node(tmp_path / "node", PIP_INDEX_URL=index.url)) as new:
+        yield new
+
+
+@pytest.fixture
+def venv(tmp_path: Path) -> str:
+    """Has version 1.0 of several frameworks: torch without a dependency, TensorFlow under another name, and JAX without metadata."""
+    subprocess.run([find_uv_bin(), "venv", "-qn", "-p", sys.executable, tmp_path / "theirs"], check=True)
+    site = next(tmp_path.glob("theirs/lib/*/site-packages"))
+    names = {"tensorflow": "vendor_flow", "jax": None}
+    for module in ("torch", "tensorflow", "jax", "transformers", "pytorch_lightning"):
+        (site / module).mkdir()
+        (site / module / "__init__.py").write_text("VERSION = '1.0'")
+        if name := names.get(module, module):
+            needs = "Requires-Dist: cuda-libraries\n" if module == "torch" else ""
+            (info := site / f"{name}-1.0.dist-info").mkdir()
+            (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: 1.0\n{needs}")
+            (info / "RECORD").write_text(f"{module}/__init__.py,,\n")
+    return str(tmp_path / "theirs")
+
+
+def test_packages_are_chosen_to_fit_what_is_importable(node: Node, index: Index, venv: str, tmp_path: Path) -> None:
+    index.publish("addon", "1.0", ["torch", "tensorflow", "jax"])
+    index.publish("addon", "2.0", ["torch>1"])
+    index.publish("addon", "3.0", ["tensorflow>1"])
+    runtime = node.prepare(job(tmp_path, changes={"framework": "lightning"}, venv=venv, packages=("addon",)))
+    installed = {info.stem for info in Path(runtime.env["VIRTUAL_ENV"]).glob("lib/*/site-packages/*-info")}
+    assert installed == {"addon-1.0", "numpy-99.0", "xxhash-99.0"}
+    assert not node.preparations[-1].replaced_frameworks
+
+
+def test_a_pin_replaces_only_its_own_framework_and_is_reported(node: Node, index: Index, venv: str, tmp_path: Path) -> None:
+    index.publish("addon", "1.0", ["torch"])
+    index.publish("addon", "2.0", ["torch>1"])
+    runtime = node.prepare(job(tmp_path, venv=venv, packages=("addon", "transformers>1")))
+    assert (version(runtime, "torch"), version(runtime, "transformers")) == ("1.0", "99.0")
+    assert "need transformers 99.0, so it does not use the installed transformers 1.0." in node.preparations[-1].replaced_frameworks
+
+
+def test_a_source_package_builds_with_a_tool_that_is_also_inherited(node: Node, index: Index, venv: str, tmp_path: Path) -> None:
+    index.publish("compiler", "1.0")
+    subprocess.run([find_uv_bin(), "pip", "install", "-qn", "-p", venv, "--default-index", index.url, "compiler"], check=True)
+    project = b'[build-system]\nrequires = ["compiler"]\nbuild-backend = "backend"\nbackend-path = ["."]'
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w:gz") as archive:
+        for name, data in (("pyproject.toml", project), ("backend.py", BACKEND.encode()), wheel("parser", "1.0")):
+            member = tarfile.TarInfo(f"parser-1.0/{name}")
+            member.size = len(data)
+            archive.addfile(member, io.BytesIO(data))
+    index.files["parser-1.0.tar.gz"] = packed.getvalue()
+    assert version(node.prepare(job(tmp_path, venv=venv, packages=("parser",))), "parser") == "1.0"
