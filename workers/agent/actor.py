@@ -198,7 +198,7 @@ class Agent(Supervisor):
         keep_for(self.shm, self.ranks.numbers, self.spec.world_size, order.restore.step)
         drop_parity(self.shm, lambda head: head.step <= restored)
         self.parity = Parity(self.shm, order.parity_group, self.spec.world_size, order.generation, restored)
-        self.protection.begin(order, restored, self.parity)
+        self.redundancy.begin(order, restored, self.parity)
         self.survey.clear()
         self.fetch.release_ranks()
 

@@ -33,10 +33,10 @@ from workers.agent.leader import Leader
 from workers.agent.links import PROBE_S, Links
 from workers.agent.network_interface import addresses_of, interface_of
 from workers.agent.profiling import Profiling
-from workers.agent.protection import Protection
 from workers.agent.rank_environment import node_environment
 from workers.agent.ranks import LOG_FLUSH_S, Ranks
 from workers.agent.ray_settings import copy_parent_settings
+from workers.agent.redundancy import Redundancy
 from workers.agent.share_writer import ShareWriter
 from workers.agent.snapshot_survey import SnapshotSurvey
 from workers.agent.staging import Staging
@@ -138,7 +138,7 @@ class Supervisor:
         self.relay: Relay | None = None  # of a generation that resizes
         self.port = Port(address, self.inbox.receive)
         self.parity = Parity(self.shm)  # each launch makes a new one
-        self.protection = Protection(self.ranks, self.inbox, changed)
+        self.redundancy = Redundancy(self.ranks, self.inbox, changed)
         self.links = Links(spec.timeouts.network_s)
         self._severed: Link | None = None  # the broken link for which we ended this generation
         self._hosts: tuple[str, ...] = ()  # of the newest launch
@@ -157,7 +157,7 @@ class Supervisor:
         serve_pieces(self.port, self.shm)
         serve_stripes(self.port, MemorySource(self.shm))
         serve_parity(self.port, self.shm)
-        serve_rounds(self.port, lambda: self.protection.rounds)
+        serve_rounds(self.port, lambda: self.redundancy.rounds)
         self._tasks.append(asyncio.create_task(self.port.serve()))
 
     def _adopt(self, spec: GroupSpec) -> None:
@@ -235,7 +235,7 @@ class Supervisor:
 
     async def _maintain(self) -> None:
         """Free old copies, check success files, save the coordinator's state, and restart the launcher, if necessary."""
-        if self.protection.has_outgrown_restore():
+        if self.redundancy.has_outgrown_restore():
             async with self._order:  # a stop must not list what is being removed
                 if self.ranks.living:
                     await asyncio.to_thread(self._drop_other_lineups)
@@ -295,7 +295,7 @@ class Supervisor:
             problem_kind=FailureClass.USER if self.ranks.problem and self.ranks.job_is_at_fault else self._problem_kind,
             generation=self.ranks.generation,
             stopped=stopped,
-            ranks=self.protection.reports(),
+            ranks=self.redundancy.reports(),
             holdings=self.survey.held,
             staged=dict(self.staging.answers),
             pinned=dict(self.survey.pinned),
@@ -341,7 +341,7 @@ class Supervisor:
         async with self._order:
             self.fenced = max(self.fenced, generation)
             if self.ranks.generation <= generation and (self.survey.generation < self.ranks.generation or self.ranks.living):
-                self.protection.end()
+                self.redundancy.end()
                 self.fetch.cancel()
                 self.stuck = await self.ranks.stop(generation)
                 if self.ranks.all_succeeded and self.recorder.check.pending:  # the job ends, so later warnings would reach no user
@@ -366,7 +366,7 @@ class Supervisor:
     async def _close(self) -> list[int]:
         self._closed = True
         self.links.connect(())
-        self.protection.end()
+        self.redundancy.end()
         self.fetch.cancel()
         self._close_relay()
         self.execs.close()

@@ -93,7 +93,7 @@ class Job:
 
     async def safe(self) -> None:
         def is_safe() -> bool:
-            nodes, found = len(self.group.coordinator.group.spec.nodes), [a.protection.safe_steps() for a in self.agents if a.ranks.living]
+            nodes, found = len(self.group.coordinator.group.spec.nodes), [a.redundancy.safe_steps() for a in self.agents if a.ranks.living]
             return [safe.on_peers if nodes > 1 else safe.in_memory for safe in found] == [self.step] * nodes
 
         await self.group.until(is_safe, WAIT_S)

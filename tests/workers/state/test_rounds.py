@@ -100,7 +100,7 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
             await job.train_until_safe()
             assert job.step == step
 
-        safe, stalled = job.step, job.agents[1].protection.rounds
+        safe, stalled = job.step, job.agents[1].redundancy.rounds
         assert stalled is not None
         with stalled._protecting:
             await job.train(20)
@@ -112,7 +112,7 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
 
         await job.group.launch(RestoreOrder(Source.MEMORY, job.step))
         assert all(RoundFiles(agent.shm).verdict() for agent in job.agents)  # before a rank can overwrite the restored step
-        await job.until(lambda: all(a.protection.rounds and a.protection.safe_steps().on_peers == job.step for a in job.agents))
+        await job.until(lambda: all(a.redundancy.rounds and a.redundancy.safe_steps().on_peers == job.step for a in job.agents))
         with contextlib.closing(await asyncio.to_thread(Channel.open, job.agents[1].port.address)) as channel:
             channel.send(Call(0, 10**6, Verdict(99, 99, 100)))
             with pytest.raises(StateError, match="generation 0 is out of date"):
@@ -122,7 +122,7 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
 
         safe = job.step
         monkeypatch.setattr(rounds, "STUCK_S", 0)
-        job.agents[2].protection.end()
+        job.agents[2].redundancy.end()
         await job.train(5)
         await job.until(job.warnings)
         assert "An agent does not answer" in job.warnings()[0]
@@ -157,7 +157,7 @@ def test_a_damaged_snapshot_does_not_hide_a_later_loss_of_parity(tmp_path: Path,
     async def test(job: Job) -> None:
         for _ in range(3):
             await job.train_until_safe()
-        verifier = job.agents[1].protection.rounds
+        verifier = job.agents[1].redundancy.rounds
         assert verifier is not None
         with verifier._protecting:
             await job.train()

@@ -19,7 +19,7 @@ from workers.state.rounds import Rounds, Seat
 RECEIVING_S = 1.0  # with short steps, the inbox lags behind the slots even while all is well
 
 
-class Protection:
+class Redundancy:
     """Other threads may call ``changed``."""
 
     def __init__(self, ranks: Ranks, inbox: Inbox, changed: Callable[[], object]) -> None:
