@@ -67,6 +67,7 @@ class Reason(StrEnum):
     USER_ERROR = "UserError"  # the script failed more often than its budget allows
     INCOMPLETE = "Incomplete"  # all ranks exited with code 0 before the job met its `success` condition
     NON_FINITE = "NonFinite"  # metrics stayed NaN or infinite
+    PROTECTION_TOO_LOW = "ProtectionTooLow"  # the job would train with less than `restart.min_protection`
     NO_PROGRESS = "NoProgress"  # the same failure repeats and no new step is reached
     BUDGET_SPENT = "BudgetSpent"  # too many failures of one class within the time window
     NO_VALID_CHECKPOINT = "NoValidCheckpoint"  # checkpoints exist, but none can be restored
@@ -94,6 +95,7 @@ class EventReason(StrEnum):
     FAILURE = "Failure"  # what failed, who is to blame, and what happens next
     RECOVERED = "Recovered"  # training reached a new step after a failure
     RESTORING = "Restoring"  # which state training continues from
+    STARTED_OVER = "StartedOver"  # a restart began the training again, or may have. The message says which, and how many steps that cost
     STATE_UNUSABLE = "StateUnusable"  # a snapshot, its copy on another node or a checkpoint is damaged or cannot be read
     COMPONENT_RESTARTED = "ComponentRestarted"  # an agent, the coordinator or the ranks' rendezvous store restarted
 
@@ -165,6 +167,7 @@ WARNINGS: dict[str, Affects] = {
     EventReason.RANKS_NOT_JOINED: Affects.EVERY_RESUME,
     EventReason.CURVE_JUMPED: Affects.ONE_RESUME,
     EventReason.WORK_SKIPPED: Affects.ONE_RESUME,
+    EventReason.STARTED_OVER: Affects.NO_RESUME,
     EventReason.SNAPSHOTS_DEGRADED: Affects.NO_RESUME,
     EventReason.RESIZE_REFUSED: Affects.NO_RESUME,
     EventReason.STRANGER_CONNECTED: Affects.NO_RESUME,

@@ -30,7 +30,7 @@ from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.claim import claim
 from keepstep.rank.roles import serves
-from keepstep.rank.session import Session
+from keepstep.rank.session import COUNTING, Session
 from keepstep.rank.step_calls import note_calls, repeated_loop
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import StateError
@@ -198,7 +198,7 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
     else:
         _started = Run(environment, adapter.join(environment))
     _started._session.install_handlers()
-    if counting := sys.modules.get("keepstep.frameworks.pytorch.counting"):
+    if counting := sys.modules.get(COUNTING):
         counting.stop_counting()
     os.register_at_fork(after_in_child=_forget_in_child)
     return _started

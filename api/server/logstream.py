@@ -18,6 +18,7 @@ from itertools import accumulate
 from operator import itemgetter
 
 from api.server import threads
+from api.server.answers.jobs import describe_protection
 from api.server.answers.times import log_time
 from api.server.streaming import ALIVE_S, WAITING, event
 from keepstep.client.rank_lines import NO_TIME, labelled
@@ -105,7 +106,7 @@ async def stream(
     def about(kind: str) -> bytes:
         data = {"id": job.id, "state": job.state, "reason": job.reason, "message": job.message, "generation": job.generation}
         data["message_source"] = job.message_source
-        return b"" if plain else event(kind, data).encode()
+        return b"" if plain else event(kind, data | describe_protection(job)).encode()
 
     attempt, asked_at, settled = job.attempt, time.monotonic(), False
     sent_at = time.monotonic()
@@ -145,7 +146,7 @@ async def stream(
 
 
 def _shown(job: Job) -> tuple[object, ...]:
-    return job.state, job.reason, job.attempt, job.generation
+    return job.state, job.reason, job.attempt, job.generation, job.protection.report
 
 
 async def begun(source: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:

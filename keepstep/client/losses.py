@@ -16,7 +16,11 @@ def loss_text(steps: int, seconds: float | None, source: str) -> str:
     """Return `repeats 3 steps (about 6 s), and resumes from memory`."""
     if not steps:
         return f"repeats no finished step, and {SOURCES[source]}"
-    return f"repeats {steps:,} step{'s' * (steps > 1)}{f' ({_roughly(seconds)})' if seconds else ''}, and {SOURCES[source]}"
+    return f"repeats {steps_text(steps, seconds)}, and {SOURCES[source]}"
+
+
+def steps_text(steps: int, seconds: float | None) -> str:
+    return f"{steps:,} step{'s' * (steps != 1)}{f' ({_roughly(seconds)})' if seconds else ''}"
 
 
 def _roughly(seconds: float) -> str:

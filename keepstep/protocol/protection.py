@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Annotated
 
 from keepstep.compat import StrEnum
+from keepstep.protocol.sanitizing import Limits
 
 
 class ProtectionLevel(StrEnum):
@@ -14,9 +16,35 @@ class ProtectionLevel(StrEnum):
     OWN_CHECKPOINTS = "own_checkpoints"
     SNAPSHOTS = "snapshots"
 
+    @property
+    def order(self) -> int:
+        return list(ProtectionLevel).index(self)
+
+    def is_below(self, other: str) -> bool:
+        return self.order < ProtectionLevel(other).order
+
 
 @dataclass(frozen=True)
 class ProtectionReport:
     level: ProtectionLevel
     reason: str  # a sentence without its period
     remedy: str = ""  # the one change that would raise the level, in the imperative
+
+    @property
+    def text(self) -> str:
+        return ". ".join(filter(None, (self.reason, self.remedy)))
+
+    def describe_refusal(self, demanded: str) -> str:
+        return f"restart.min_protection is {demanded}, but the job's protection is {self.level}. {self.text}. Or lower that setting"
+
+
+@dataclass(frozen=True)
+class FirstUpdate:
+    """The state before the first counted update of a start. Two starts that share a fingerprint began with the same weights."""
+
+    fingerprints: Annotated[tuple[Annotated[str, Limits(16)], ...], Limits(2)]
+    has_optimizer_state: bool
+
+
+ADD_RESUME = "If the script saves checkpoints, name them in `restart.resume`. To get snapshots, call `run.restore` and `run.step`"
+NEVER_RESTORES = ProtectionReport(ProtectionLevel.NONE, "The script trains without `run.restore`, so KeepStep saves no state", ADD_RESUME)

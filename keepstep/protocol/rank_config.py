@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from keepstep.frameworks.trials import Trial
+from keepstep.protocol.protection import ProtectionLevel
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.writer import RankPosition
 
@@ -52,6 +53,7 @@ class RankConfig:
     role: str | None = None  # a key of ROLES
     unprotected: bool = False  # the job asks for no checkpoints, so it may train without room for a snapshot
     stop_at: int | None = None  # the launcher asks the rank to pause after this step
+    min_protection: ProtectionLevel = ProtectionLevel.NONE  # the rank refuses to train with less
 
     @property
     def launched(self) -> bool:
@@ -141,5 +143,6 @@ _VARIABLES = {  # by field of RankConfig
     "full_world_size": _Variable("KEEPSTEP_FULL_WORLD_SIZE", _whole, _WHOLE, default=0),
     "role": _Variable("KEEPSTEP_ROLE"),
     "stop_at": _Variable(STOP_VARIABLE, _whole, _WHOLE),
+    "min_protection": _Variable("KEEPSTEP_MIN_PROTECTION", ProtectionLevel, default=ProtectionLevel.NONE),
     "unprotected": _Variable("KEEPSTEP_UNPROTECTED", lambda text: text == "True", default=False),
 }

@@ -127,6 +127,10 @@ class StatusPage:
         """Record that the script reports its steps, and that the calling thread trains."""
         self._put(_AT_ATTACHED, threading.get_native_id())
 
+    def detach(self) -> None:
+        """Record that the script no longer reports its steps."""
+        self._put(_AT_ATTACHED, 0)
+
     def progress(self) -> None:
         """Count a piece of work between two steps."""
         self._put(_AT_PROGRESS, self._get(_AT_PROGRESS) + 1)

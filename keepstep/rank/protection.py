@@ -1,12 +1,103 @@
-"""Tells the agent and the user when a training gets less protection than snapshots."""
+"""Tells the agent and the user when a training gets less protection than snapshots, and refuses it if the job demands more."""
 
 from __future__ import annotations
 
+import contextlib
+import json
 import sys
+from dataclasses import asdict
+from typing import TYPE_CHECKING
 
+from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.protection import ProtectionReport
+from keepstep.protocol.rank_config import RankConfig, read_environment
+from keepstep.protocol.report import RankPhase
+from keepstep.protocol.status_page import StatusPage, StatusView
+from keepstep.snapshot.tree import StateError
+
+if TYPE_CHECKING:
+    from keepstep.rank.session import Session
+
+FOLLOWS_STEP_DOWN = "follows_step_down"  # name of the attached state of a stage that comes after a training without snapshots
+STATE_IGNORED = (
+    "KeepStep has saved step {step}, but this training would ignore that state and start over. {reason}. "
+    "Use the script and the libraries that saved the state, or submit a new job"
+)
+
+
+class ProtectionTooLow(Exception):
+    """The job demands more protection than this training gets."""
 
 
 def step_down(report: ProtectionReport) -> None:
-    """Announce that the training that is about to begin runs without snapshots."""
-    print(f"keepstep: Protection: {report.level}. {report.reason}. {report.remedy}", file=sys.stderr, flush=True)
+    """Announce that the training that is about to begin runs without snapshots. That lasts until the next ``run.restore``.
+
+    Raises ProtectionTooLow, and StateError if the training would ignore a state that KeepStep has saved."""
+    environment, session = read_environment(), _find_session()
+    if session is not None:
+        session.release_script()
+    with contextlib.suppress(OSError):  # the job's files are gone
+        _stop_reporting(environment, report, has_session=session is not None)
+    print(f"keepstep: Protection: {report.level}. {report.text}", file=sys.stderr, flush=True)
+
+
+def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_session: bool) -> None:
+    if environment.shm is None:
+        return
+    with contextlib.closing(StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))) as board:
+        status = board.read()
+        if not has_session and _is_reporting(status):  # this is only a helper of the process that trains
+            return
+        if environment.restore and not status.restored_at and _is_state_due(environment, status):
+            raise StateError(STATE_IGNORED.format(step=environment.restore.step, reason=report.reason))
+        publish_protection(environment, report)
+        board.detach()
+
+
+def _find_session() -> Session | None:
+    run = getattr(sys.modules.get("keepstep.run"), "_started", None)
+    return None if run is None else run._session
+
+
+def _is_reporting(status: StatusView) -> bool:
+    return status.reports_steps and status.phase is not RankPhase.DONE
+
+
+def _is_state_due(environment: RankConfig, status: StatusView) -> bool:
+    """Return whether the saved state belongs to the training that begins now, and not to a later or a finished one."""
+    from keepstep.stages.sequence import Stages  # most scripts that step down never need it
+
+    stages = Stages(environment, status.started_at, None, lambda *_: None).read_unfinished()
+    return bool(stages) and FOLLOWS_STEP_DOWN not in stages[0].own.attached
+
+
+def publish_protection(environment: RankConfig, report: ProtectionReport) -> None:
+    """Leave the report for the agent. Raises ProtectionTooLow; the job then ends even if the script catches that."""
+    assert environment.shm is not None
+    with contextlib.suppress(OSError):  # full shared memory must not end training
+        write_whole(NodeFiles(environment.shm).protection(environment.place.rank), json.dumps(asdict(report)).encode())
+    if report.level.is_below(environment.min_protection):
+        raise ProtectionTooLow(report.describe_refusal(environment.min_protection))
+
+
+def withdraw_protection(environment: RankConfig) -> bool:
+    """Take back the last report, because snapshots begin. Return whether there was one."""
+    assert environment.shm is not None
+    try:
+        NodeFiles(environment.shm).protection(environment.place.rank).unlink()
+    except OSError:
+        return False
+    return True
+
+
+def require_protection(report: ProtectionReport) -> None:
+    """Raise ProtectionTooLow if the job demands more than ``report``, which applies unless the rank has restored or stepped down."""
+    environment = read_environment()
+    if environment.shm is None or not report.level.is_below(environment.min_protection):
+        return
+    files, rank = NodeFiles(environment.shm), environment.place.rank
+    with contextlib.closing(StatusPage.open(files.status_page(rank))) as board:
+        status = board.read()
+    has_snapshots = _is_reporting(status) and status.restored_at is not None
+    if not has_snapshots and not files.protection(rank).exists():
+        publish_protection(environment, report)

@@ -14,9 +14,11 @@ from typing import Any
 
 from keepstep.frameworks.registry import Adapter, Wraps
 from keepstep.frameworks.trackers.flushing import FLUSHERS, flush_trackers
+from keepstep.protocol.protection import NEVER_RESTORES
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.rank.agreement import Agreement
+from keepstep.rank.protection import FOLLOWS_STEP_DOWN, require_protection, withdraw_protection
 from keepstep.rank.reporter import Reporter
 from keepstep.rank.restoring import FIXED_SHARDS, KEEPS_SIZE, indivisible
 from keepstep.rank.snapshots import Snapshots
@@ -26,6 +28,8 @@ from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import SnapshotWriter
 from keepstep.stages.sequence import Stages
 from keepstep.stages.stage import LONGEST_WINDOW, Stage
+
+COUNTING = "keepstep.frameworks.pytorch.counting"  # loaded only with PyTorch
 
 
 class Session:
@@ -52,6 +56,7 @@ class Session:
     def begin_stage(self, parts: dict[str, Any], elastic: bool) -> str:
         """End the current stage, and restore the next one into ``parts``. Return the ``Source`` of its state. Raises StateError."""
         self.end_stage()
+        self._take_script()
         stage, environment = self.stage, self.environment
         stage.begin(parts)
         with self.reporter.phase(RankPhase.RESTORE):
@@ -69,6 +74,8 @@ class Session:
             stage.elastic = False
         if not self.stages.is_replayed:
             self.reporter.restored(stage.elastic)
+        if environment.shm and withdraw_protection(environment):
+            stage.attach(FOLLOWS_STEP_DOWN, lambda: True)
         if stage.steps:
             stage.settings.watch()
         stage.step_ended = time.perf_counter()
@@ -77,6 +84,7 @@ class Session:
     def first_step(self) -> None:
         """Note that the stage trains in this process. Raises StateError if the script has skipped ``run.restore``."""
         stage = self.stage
+        self._take_script()
         self.snapshots.overdue |= self.stages.has_others  # their restored state is about to be freed
         stage.first_step()
         self.reporter.first_step(self.framework)
@@ -85,6 +93,7 @@ class Session:
         elif self._has_ended_stage:
             raise StateError("run.step: keepstep.start() has ended the stage, so call run.restore next. Within a stage, keep using `run`")
         else:  # training starts from scratch
+            require_protection(NEVER_RESTORES)
             stage.steps_elsewhere = stage.job_steps
         if stage.watch and stage.watch.owners is None:  # a callback counts a step only after the end of its epoch
             stage.epoch_ends.first_step(resumed=stage.steps > 0)
@@ -101,6 +110,25 @@ class Session:
         self._new_stage(self.stage.job_steps)
         self._has_ended_stage = True
         self.reporter.set_phase(RankPhase.START)
+
+    def release_script(self) -> None:
+        """Let the script train as if it had never called ``keepstep.start``, until it restores or reports a step."""
+        self.end_stage()
+        if self.stop.requested:
+            raise SystemExit(0)
+        self.stop.is_watched = False
+        if counting := sys.modules.get(COUNTING):
+            counting.count_steps()
+
+    def _take_script(self) -> None:
+        """Undo ``release_script``."""
+        if self.stop.is_watched:
+            return
+        self.stop.is_watched = True
+        if self.reporter.board:
+            self.reporter.board.attach()
+        if counting := sys.modules.get(COUNTING):
+            counting.stop_counting()
 
     def _hand_over(self) -> None:
         self.snapshots.background.close()

@@ -10,11 +10,13 @@ from functools import partial
 from typing import Any
 
 from keepstep.frameworks.registry import Adapter
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.background import Background
 from keepstep.rank.metrics import Metrics
+from keepstep.rank.protection import publish_protection
 from keepstep.rank.reporter import Reporter
 from keepstep.rank.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.reasons import EventReason
@@ -44,6 +46,9 @@ def _without_gc() -> Iterator[None]:
     finally:
         if was_enabled:
             gc.enable()
+
+
+NO_ROOM = ProtectionReport(ProtectionLevel.NONE, "No snapshot fits into the node's shared memory", "Enlarge shared memory")
 
 
 class Snapshots:
@@ -113,6 +118,7 @@ class Snapshots:
             except NoRoomForSnapshots as error:
                 if self._environment.unprotected:
                     self._give_up(error)
+                    publish_protection(self._environment, NO_ROOM)
                     return
                 self.overdue = True
                 if not is_staged:

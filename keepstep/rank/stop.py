@@ -16,6 +16,7 @@ class Stop:
     def __init__(self, agreement: Agreement, is_alone: bool) -> None:
         self._agreement, self._is_alone = agreement, is_alone
         self.requested = False
+        self.is_watched = True  # False: no loop asks ``run.should_stop``, so SIGTERM must end the process as usual
         self.seen = False  # ``run.should_stop`` returned True
 
     def is_due(self, job_steps: int) -> bool:
@@ -37,6 +38,9 @@ class Stop:
             self.requested = True
             if callable(previous):
                 previous(number, frame)
+            elif not self.is_watched and signal.getsignal(number) is on_sigterm:  # else a library's handler has called this one
+                signal.signal(number, signal.SIG_DFL)
+                signal.raise_signal(number)
 
         def reset_in_child() -> None:  # otherwise SIGTERM could not end a forked child
             if signal.getsignal(signal.SIGTERM) is on_sigterm:

@@ -93,7 +93,7 @@ class Stages:
         if handover.restored is None:
             try:
                 state = self._read_restored(begin)
-                own = state.ranks[self._environment.place.rank % len(state.ranks)] if state.ranks else state.own
+                own = self._find_own(state)
             except StateError:  # ``begin`` reports it
                 return begin.step
             self._remember(unpack(state.step, state.shared, own)[0])
@@ -102,6 +102,13 @@ class Stages:
         saved = [StageKey(*fields) for fields, _ in handover.restored]
         index, _ = self._find(key, [replace(each, place=key.place, loops=key.loops and each.loops) for each in saved], saved)
         return 0 if index is None else handover.restored[index][1]
+
+    def read_unfinished(self) -> list[SavedStage]:
+        """Return the stages of the state to resume from, or none if its last one has finished. Raises StateError."""
+        assert self._environment.restore is not None
+        state = self._read_restored(self._environment.restore)
+        stages, last = unpack(state.step, state.shared, self._find_own(state))
+        return [] if self._has_finished(stages[last].key) else stages
 
     @contextlib.contextmanager
     def begin(self, parts: Mapping[str, Any], elastic: bool) -> Iterator[SavedStage | None]:
@@ -183,6 +190,9 @@ class Stages:
             return index, False
         index = guess_stage(key, keys, self._handover.used)
         return (index, True) if index == len(keys) - 1 and not self._has_finished(saved[-1]) else (None, False)
+
+    def _find_own(self, state: Restored) -> Any:
+        return state.ranks[self._environment.place.rank % len(state.ranks)] if state.ranks else state.own
 
     def _has_finished(self, key: StageKey) -> bool:
         return self._environment.shm is not None and has_finished(self._environment.shm, key)

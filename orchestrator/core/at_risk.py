@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from keepstep.client.losses import steps_text
+from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.report import Source
 from orchestrator.core.estimates import trains
 from orchestrator.core.model import Job
@@ -19,7 +21,11 @@ class Loss:
 
 
 def at_risk(job: Job) -> tuple[Loss, Loss] | None:
-    """Return the loss for (a rank, a node). None unless the job trains and reports steps."""
+    """Return the loss for (a rank, a node). None unless the job trains, and KeepStep knows from where it would resume."""
+    report = job.protection.report
+    if report is not None and report.level is not ProtectionLevel.SNAPSHOTS:
+        whole = _whole_loss(job) if report.level is ProtectionLevel.NONE else None
+        return (whole, whole) if whole else None
     if not trains(job) or not job.step or job.pace.counted_step is not None or (behind := job.pace.behind) is None:
         return None
     speed, unsaved = job.pace.steps_per_second, max(0, job.step - (job.stored_step or 0))
@@ -30,3 +36,24 @@ def at_risk(job: Job) -> tuple[Loss, Loss] | None:
         return Loss(steps, steps / speed if speed else None, source)
 
     return loss(behind.in_memory, Source.MEMORY), loss(behind.on_peers, Source.PEER)
+
+
+def describe_cost(job: Job) -> str | None:
+    """Return what a failure costs at the job's level of protection, as a sentence without its period."""
+    if (report := job.protection.report) is None:
+        return None
+    if report.level is ProtectionLevel.SNAPSHOTS:
+        return "A failure repeats only the steps since the newest snapshot, or since the newest checkpoint if the snapshots are lost"
+    if report.level is ProtectionLevel.OWN_CHECKPOINTS:
+        return "A failure repeats the steps since the script's newest checkpoint"
+    loss = _whole_loss(job)
+    so_far = f" and repeats {steps_text(loss.steps, loss.seconds)}" if loss else ""
+    return f"After a failure, the training starts over{so_far}, unless the script resumes by itself"
+
+
+def _whole_loss(job: Job) -> Loss | None:
+    is_of_earlier_stage = job.protection.has_stepped_down and job.best_step is not None
+    if not trains(job) or not job.step or is_of_earlier_stage:
+        return None
+    steps, speed = max(0, job.step - job.protection.starts.first_step), job.pace.steps_per_second
+    return Loss(steps, steps / speed if speed else None, Source.NONE)

@@ -7,7 +7,7 @@ from orchestrator.core.model import Job
 from orchestrator.core.states import JobState
 from workers.contract.messages import FailureClass
 
-USER_REASONS = (Reason.USER_ERROR, Reason.INCOMPLETE, Reason.NON_FINITE)
+USER_REASONS = (Reason.USER_ERROR, Reason.INCOMPLETE, Reason.NON_FINITE, Reason.PROTECTION_TOO_LOW)
 REPEATED_FAILURE_REASONS = (Reason.NO_PROGRESS, Reason.BUDGET_SPENT)
 USER_CLASSES = (FailureClass.USER, FailureClass.OUT_OF_MEMORY)
 

@@ -19,6 +19,7 @@ from orchestrator.core.sets.state import SetState
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
 from workers.contract.messages import CheckpointRecord, Failure, GroupReport, Incident, NodePlace, Origin, Outcome, RankReport, SaveProgress
+from workers.contract.protection import ProtectionState
 
 IdleGpus = dict[str, list[int]]  # node id -> numbers of the GPUs that a job leaves idle there
 
@@ -106,6 +107,7 @@ class Job:
     member_of: str = ""  # id of its set
     stop_at: int | None = None  # the step of its next rung; for a trial, the one by which it had reached its target
     message_source: str = CONTROL  # as for an event
+    protection: ProtectionState = field(default_factory=ProtectionState)
 
     @property
     def kind(self) -> Literal["job", "sweep", "study"]:

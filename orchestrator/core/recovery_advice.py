@@ -24,7 +24,7 @@ def recovery_advice(incident: Incident) -> str:
         found.append(f"The script's own loading took {slow['load']}, {until}. {LOAD_LESS}.")
     if resumes_itself and incident.lost_steps and "first_step" in slow:
         found.append(f"Repeating lost steps took {slow['first_step']}. Let the script save more often, or call run.restore and run.step.")
-    if incident.recovered_at is not None and incident.recovery_seconds is None:
+    if incident.recovered_at is not None and incident.recovery_seconds is None and incident.lost_steps is None:
         found.append(
             "KeepStep could not see where the script resumed and when it caught up, so lost steps and recovery time are unknown. "
             "To get them, call run.restore and run.step."

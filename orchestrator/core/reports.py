@@ -58,6 +58,7 @@ def learn(d: JobDecision, report: GroupReport) -> None:
         checkpoint_step=d.job.checkpoint_step if report.checkpoint_step is None else report.checkpoint_step,
         metrics=report.metrics or d.job.metrics,
         saving=report.saving,
+        protection=report.protection or d.job.protection,
         generation=generation,
         restarts=max(0, generation),
         failures=merged(d.job.failures, report.failures, since=d.now - d.job.spec.restart.window_s),
@@ -158,4 +159,5 @@ def _close(d: JobDecision, report: GroupReport, recovered_at: float) -> None:
 def _with_counted(incident: Incident, report: GroupReport) -> Incident:
     """Keep the figures only after a new step. An attempt also counts as started if a drain or the script's end comes first."""
     has_new_step = (report.counted_step or 0) > (incident.last_step or 0)
-    return resumed_by_script(incident, report.resumed_step if has_new_step else None)
+    has_started_over = report.resumed_step == 0
+    return resumed_by_script(incident, report.resumed_step if has_new_step or has_started_over else None)

@@ -217,6 +217,9 @@ class Restart(Section):
     resume: Resume | None = Field(
         default=None, description="{when, args}, for a script that saves its own checkpoints; null: every start runs the same command."
     )
+    min_protection: Literal["none", "own_checkpoints", "snapshots"] = Field(
+        default="none", description="The least protection with which the job may train: none, own_checkpoints or snapshots."
+    )
 
     @property
     def window_s(self) -> float:

@@ -24,6 +24,7 @@ from workers.contract.agent_messages import (
 )
 from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Success, Timeouts
 from workers.contract.messages import CheckpointRecord, FailureClass, Incident, NodePlace, RankReport, RankState
+from workers.contract.protection import ProtectionState, StartHistory, StartKind
 from workers.policy.actions import Launch, StopRanks, TerminateRanks
 from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.group import AGENT_RETURN_S, AgentSeen, Decision, EndRequest, Group, Observation, Recovery, Stage, new_group
@@ -68,6 +69,7 @@ def group(stage: Stage, since: float = NOW - 10, **changes: Any) -> Group:
         "incarnations": {0: "i0", 1: "i1"},
         "reports_steps": True,
         "best_step": 40,
+        "protection": ProtectionState(starts=StartHistory(GENERATION, StartKind.RESUMED)),
         **changes,
     }
     given = fields.pop("given", None) or spec()

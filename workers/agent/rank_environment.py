@@ -10,6 +10,7 @@ from keepstep.accelerators.confinement import assigned_gpus, confine_variables
 from keepstep.accelerators.presence import given_variable
 from keepstep.accelerators.vendors import NUMBERING
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
+from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.rank_config import RankConfig, RestoreFrom
 from keepstep.protocol.report import Source
 from keepstep.rank.roles import serves
@@ -125,7 +126,14 @@ def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder
         full_world_size=size if role else spec.resources.nodes * per_node,
         role=role,
         unprotected=every is None and spec.checkpoint.every_seconds is None,
+        min_protection=_demand_of_ranks(spec),
     )
+
+
+def _demand_of_ranks(spec: GroupSpec) -> ProtectionLevel:
+    """Return the level that ranks must reach themselves. With ``restart.resume``, the job has its own checkpoints in any case."""
+    demanded = ProtectionLevel(spec.restart.min_protection)
+    return ProtectionLevel.NONE if spec.restart.resume and demanded is ProtectionLevel.OWN_CHECKPOINTS else demanded
 
 
 def _source_folders(spec: GroupSpec, step: int) -> list[str] | None:

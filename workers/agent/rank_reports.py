@@ -95,4 +95,5 @@ def urgent(report: RankReport) -> tuple[object, ...]:
         RankPhase.STEP if report.phase in _ROUTINE else report.phase,
         report.restored_at,
         report.nonfinite,
+        report.protection,
     )

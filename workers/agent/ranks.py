@@ -263,8 +263,8 @@ class Ranks:
         """``known``: fields of the rank's first report."""
         position, local_rank = divmod(number, self.spec.resources.processes_per_node)
         place = self.spec.nodes[position]
-        self._files.error(number).unlink(missing_ok=True)
-        self._files.status_page(number).unlink(missing_ok=True)
+        for file_of in (self._files.error, self._files.status_page, self._files.protection, self._files.first_update):
+            file_of(number).unlink(missing_ok=True)
         report = RankReport(number, self.index, place.node_id, local_rank, order.generation, None, RankState.LAUNCHED, **known)
         report = replace(report, started_at=time.time(), node_name=place.name, role=self.spec.role_of(number))
         if local_rank == 0 and self.spec.resources.gpus_per_node:  # as Ray assigned them, whatever the job's `env` claims

@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from keepstep.launcher.process_tree import os_state
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, read_rank_json
+from keepstep.protocol.protection import FirstUpdate, ProtectionReport
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage, StatusView
 from keepstep.rank.errors import read_error
@@ -55,21 +57,36 @@ class WatchedRank:
             self.board = None
             return
         counted = None if board.reports_steps else self._read_counted()
+        updates = counted.step if counted else None
+        if board.step or board.restored_at:  # after a stage with reported steps, updates are only signs of life
+            counted = None
         if report.counted and counted is None:
             report, self.window = report.uncounted(), Window()
         shown = from_board(report, board, self.order.await_step)
         shown = with_counted(shown, counted, self.order.await_step) if counted else shown
         read = board.progress if board.phase is RankPhase.RESTORE else None  # a large resize takes minutes
         self.signs.show(
-            (board.generation, shown.step, board.phase, board.phase_at, board.restored_at, board.reports_steps, board.failed_at, read)
+            (
+                board.generation,
+                updates or shown.step,
+                board.phase,
+                board.phase_at,
+                board.restored_at,
+                board.reports_steps,
+                board.failed_at,
+                read,
+            )
         )
         self.signs.count(board.progress, board.thread)
         self.window = self.window.moved(shown.times)
         failed_now = board.failed_at is not None and report.failed_at is None
+        files = NodeFiles(self.shm)
         self.report = replace(
             shown,
+            protection=_read_optional(files.protection(report.rank), ProtectionReport),
+            first_update=_read_optional(files.first_update(report.rank), FirstUpdate) if counted else None,
             recent_times=self.window.recent,
-            error=read_error(NodeFiles(self.shm).error(report.rank)) if board.failed_at else report.error,
+            error=read_error(files.error(report.rank)) if board.failed_at else report.error,
             disk_full=describe_full_disks(self.folders) if failed_now else report.disk_full,
             os_state=os_state(report.pid) if report.pid and report.ended_at is None else None,
         )
@@ -105,3 +122,10 @@ class WatchedRank:
             self.report = replace(self.report, last_words=self.last_words.explaining(failed_at, self.report.step_at))
             frames = evidence.frames_since(self.report.step_at or 0.0, self.report.rank)
             self.report = replace(self.report, unrepeated=unrepeated_work(self.shm, self.report, frames))
+
+
+def _read_optional(file: Path, kind: type) -> Any:
+    try:
+        return read_rank_json(file, kind)
+    except (OSError, ValueError):
+        return None

@@ -12,6 +12,7 @@ from keepstep.frameworks.trials import Trial
 from keepstep.rank.roles import serves
 from workers.contract.messages import SCHEMA, Failure, NodePlace, Origin, RankReport
 from workers.contract.names import group_key
+from workers.contract.protection import ProtectionState
 
 MAX_GRACE_S = 3600.0
 
@@ -53,6 +54,7 @@ class RestartPolicy:
     window_s: float
     stop_on_nan: bool = False
     resume: ResumePolicy | None = None
+    min_protection: str = "none"  # a ProtectionLevel
 
 
 @dataclass(frozen=True)
@@ -146,6 +148,7 @@ class GroupSpec:
     prior_failures: tuple[Failure, ...] = ()  # failures of earlier attempts, which count towards budgets
     prior_best_step: int | None = None
     prior_counted_step: int | None = None
+    prior_protection: ProtectionState | None = None
     prior_longest_pause: float = 0.0  # longest harmless time between two steps in earlier attempts, seconds
     committed_step: int = 0  # newest committed checkpoint of earlier attempts, else that of ``origin``; 0: none
     origin: Origin | None = None  # used until the job has its own checkpoint

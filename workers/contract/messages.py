@@ -9,11 +9,13 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Annotated
 
+from keepstep.protocol.protection import FirstUpdate, ProtectionReport
 from keepstep.protocol.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
 from keepstep.protocol.sanitizing import Limits, Metric
 from keepstep.rank.roles import serves
 from keepstep.reasons import Reason
 from workers.contract.names import short_id
+from workers.contract.protection import ProtectionState
 from workers.contract.timesheet import Timesheet
 
 SCHEMA = 4  # a node of schema 3 would ignore a project's uid, and fail its jobs
@@ -231,6 +233,13 @@ class RankReport:
     counted: bool = False  # the script reports no steps, so ``step`` counts its optimizer's updates
     loaded_step: int | None = None  # if ``counted``: the optimizer's own count before them; None: ``step`` does not follow such a count
     node_gpus: tuple[Identifier, ...] = ()  # only for the first rank of a node: numbers or UUIDs of the job's GPUs there
+    protection: ProtectionReport | None = None  # if the rank knows that it has less than snapshots
+    first_update: FirstUpdate | None = None  # only for rank 0, if ``counted``
+
+    @property
+    def has_stepped_down(self) -> bool:
+        """Whether its library trains as it would without KeepStep."""
+        return self.protection is not None and not self.reports_steps
 
     @property
     def serves(self) -> bool:
@@ -391,4 +400,5 @@ class GroupReport:
     nodes: NodeReport | None = None  # None until the coordinator has found its agents
     timesheet: Timesheet | None = None  # likewise; it grows without a new ``version``
     run_ended: RunEnded | None = None  # the outcome that an earlier attempt left in storage
+    protection: ProtectionState | None = None  # None from coordinators of 0.2
     schema: int = SCHEMA

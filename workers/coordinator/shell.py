@@ -16,7 +16,7 @@ from workers.contract.messages import TERM_NUMBERS, Grant, GroupPhase, GroupRepo
 from workers.policy.accounting import timesheet
 from workers.policy.actions import Action, AllowRestore, Launch, Regroup, RestartRank, StopRanks
 from workers.policy.checkpoint_schedule import save_progress
-from workers.policy.counted_steps import job_step, loaded_step
+from workers.policy.counted_steps import job_step, resumed_step
 from workers.policy.group import AgentSeen, Decision, EndRequest, Found, Group, Observation, SavedGroup, new_group, ranks_of
 from workers.policy.lineup import node_report
 from workers.policy.restart import decide_group
@@ -154,8 +154,9 @@ class Shell:
         group = self.group
         phase, message = group.shown
         ranks = ranks_of(group, seen)
-        steps = [job_step(r) for r in ranks]
+        steps = [job_step(r, group.protection.starts.counts_from_zero) for r in ranks]
         restore = group.restore
+        is_restored = restore is not None and (group.reports_steps or restore.source != Source.NONE)
         listed = (*(ranks or group.ranks), *group.serving) if not stored or self._reports_ranks(phase, now) else ()
         if group.spec.processes > RANKS_PER_SECOND:  # the server does not use these megabytes
             listed = tuple(replace(r, tail="") if r.tail else r for r in listed)
@@ -182,7 +183,7 @@ class Shell:
             checks=group.checks,
             saving=save_progress(seen.agents),
             started_at=group.started_at,
-            resumed_step=restore.step if restore and (group.reports_steps or restore.source != Source.NONE) else loaded_step(ranks),
+            resumed_step=restore.step if restore and is_restored else resumed_step(group, ranks),
             restored_from=restore.source if restore else Source.NONE,
             outcome=group.outcome if phase == GroupPhase.ENDED else None,
             checkpoint_step=group.checkpoint_step,
@@ -191,4 +192,5 @@ class Shell:
             nodes=node_report(group) if self.term else None,
             timesheet=timesheet(group, now) if self.term else None,
             run_ended=seen.run_ended,
+            protection=group.protection if self.term else None,
         )

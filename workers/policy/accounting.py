@@ -14,7 +14,7 @@ from keepstep.protocol.report import RankPhase, StepTimes
 from workers.contract.messages import Incident, Outcome, RankReport
 from workers.contract.timesheet import Bucket, Timesheet
 from workers.policy.causes import Cause
-from workers.policy.counted_steps import loaded_step
+from workers.policy.counted_steps import resumed_step
 from workers.policy.group import Books, Group, Stage
 
 RANKS_RUN = frozenset({Stage.LAUNCHING, Stage.TRAINING, Stage.ENDING})
@@ -140,7 +140,8 @@ def _book_steps(group: Group, books: Books, now: float) -> Books:
 
 def _follows_count(group: Group, books: Books) -> bool:
     """Return whether counted steps continue the numbers of earlier generations."""
-    return loaded_step(group.ranks) is not None and (group.counted_step or 0) >= books.best_step
+    highest = max(group.counted_step or 0, group.protection.starts.highest_lost_step)
+    return resumed_step(group, group.ranks) is not None and highest >= books.best_step
 
 
 def _reach(books: Books, step: int) -> Books:

@@ -1,6 +1,6 @@
 """PURE: restart budgets. Each class of failure has its own. A failure that repeats without a new step ends the job early.
 
-Every failure is recorded exactly once, whatever follows from it.
+Every failure that has a budget is recorded exactly once, whatever follows from it.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ LONGEST_SIGNATURE = 64  # characters; a job's row may hold thousands, and ranks 
 
 # Other user errors end a job as ``UserError``.
 USER_REASONS = {Cause.INCOMPLETE: Reason.INCOMPLETE, Cause.NON_FINITE: Reason.NON_FINITE}
+# A restart would only repeat these, so they end the job whatever its budgets are.
+FINAL_REASONS = {Cause.LOW_PROTECTION: Reason.PROTECTION_TOO_LOW}
 
 
 class Limits(Protocol):
@@ -68,6 +70,8 @@ TABLE: dict[FailureClass, Budget] = {
 
 def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, tuple[Reason, str] | None]:
     """Record the failure and delay the next start if failures repeat. Return also (reason, explanation) if the job must not restart."""
+    if verdict.cause in FINAL_REASONS:
+        return group, (FINAL_REASONS[verdict.cause], "")
     price, spec = TABLE[verdict.kind], group.spec
     step = group.best_step if group.reports_steps else group.counted_step or None
     signature = _shorten_signature(verdict.signature)
@@ -82,7 +86,7 @@ def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, tuple[Rea
     if spent > budget:
         hours = spec.restart.window_s / 3600
         return group, (Reason.BUDGET_SPENT, f"{spent} failures within {hours:g} h exceed the budget of {budget}{price.remedy(spec)}")
-    knows_progress = group.reports_steps or price.without_steps or (verdict.cause == Cause.HANG and group.counted_step != 0)
+    knows_progress = group.expects_steps or price.without_steps or (verdict.cause == Cause.HANG and group.counted_step != 0)
     if same >= price.same and knows_progress:
         return group, (Reason.NO_PROGRESS, f"the same failure occurred {same} times in a row without a new step{price.remedy(spec)}")
     return group, None

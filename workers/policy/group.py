@@ -27,6 +27,7 @@ from workers.contract.messages import (
     RunEnded,
     Vacate,
 )
+from workers.contract.protection import ProtectionState
 from workers.contract.timesheet import Bucket
 from workers.policy.actions import Action, RestartRank
 from workers.policy.checkpoint_actions import CheckpointState, Result, Task
@@ -222,6 +223,7 @@ class Group:
     ended_at: float | None = None
     fence: int = 0  # highest fencing token of any server; lower ones are refused
     preparing: str = ""  # what a node of the lineup does before it can get ready
+    protection: ProtectionState = field(default_factory=ProtectionState)
 
     def go(self, stage: Stage, now: float) -> Group:
         return replace(self, stage=stage, since=now, away_since=None)
@@ -271,6 +273,11 @@ class Group:
     def barred(self) -> frozenset[str]:
         """URLs of ``excluded``."""
         return frozenset(c.url for c in self.excluded)
+
+    @property
+    def expects_steps(self) -> bool:
+        """Whether the ranks should report steps now. A job may have stages with and without snapshots."""
+        return self.reports_steps and not any(r.has_stepped_down and r.generation == self.generation for r in self.ranks)
 
     @property
     def may_hold_state(self) -> bool:
@@ -368,13 +375,16 @@ class Found:
 
 def new_group(spec: GroupSpec, now: float) -> Group:
     """Return the initial state of a group."""
+    protection = spec.prior_protection or ProtectionState()
+    counted_best = max(spec.prior_counted_step or 0, protection.starts.highest_lost_step)
     return Group(
         spec,
         Stage.PLACING,
         now,
         spec.first_generation - 1,
         Roster(next_index=len(spec.nodes)),
-        Books(now, now, spec.first_generation - 1, spec.prior_best_step or spec.prior_counted_step or 0),
+        Books(now, now, spec.first_generation - 1, spec.prior_best_step or counted_best),
+        protection=protection,
         failures=spec.prior_failures,
         best_step=spec.prior_best_step,
         counted_step=spec.prior_counted_step,

@@ -10,7 +10,7 @@ from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from workers.contract.messages import FollowUp, Incident, RankReport
 from workers.policy.causes import Cause
-from workers.policy.counted_steps import loaded_step
+from workers.policy.counted_steps import resumed_step
 from workers.policy.group import KEPT_INCIDENTS, Group, Recovery
 from workers.policy.verdict import Verdict
 
@@ -97,6 +97,8 @@ def resumed_by_script(incident: Incident, step: int | None) -> Incident:
     """Complete a closed incident of a script with counted steps. ``step``: that of its own checkpoint; None if unknown."""
     if step is None or incident.last_step is None or step > incident.last_step:  # then the count has missed steps
         return replace(incident, resumed_step=step, lost_steps=None, recovery_seconds=None)
+    if step == 0:  # it has closed at the first repeated step, because catching up takes as long as the job so far
+        incident = replace(incident, recovery_seconds=None)
     return resumed(incident, step, Source.NONE)
 
 
@@ -139,6 +141,8 @@ def now_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gro
 
 def _how_recovered(group: Group, incident: Incident) -> str:
     is_counted = group.counted_step is not None
+    if is_counted and incident.resumed_step == 0:
+        return "the script has started over"
     if incident.recovery_seconds is None:
         return "the script runs again, but KeepStep cannot tell which steps it repeats"
     if "first_step" in incident.phases_ms:
@@ -156,7 +160,7 @@ def _close_all(group: Group, ranks: tuple[RankReport, ...], now: float) -> tuple
     assert newest.recovered_at is not None
 
     def completed(incident: Incident) -> Incident:
-        step = loaded_step(ranks) if "first_step" in newest.phases_ms else None
+        step = resumed_step(group, ranks) if "first_step" in newest.phases_ms else None
         return incident if group.counted_step is None else resumed_by_script(incident, step)
 
     for incident in group.incidents:

@@ -190,7 +190,7 @@ def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
         lineup = () if group.roster.vacates else _better_lineup(group, seen, now)
         if lineup is None or busy(seen) or any(r.ended_at for r in ranks):
             return group, ()
-        step = step_ahead(ranks) if all(r.restored_at for r in ranks) else None
+        step = step_ahead(ranks) if all(r.restored_at and not r.has_stepped_down for r in ranks) else None
         how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
         why = "a node is being drained" if group.roster.short_since is not None else "more nodes are ready"
         why = why if group.roster.vacate is None or group.roster.refusal else group.roster.vacate.why

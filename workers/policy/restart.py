@@ -15,7 +15,7 @@ from workers.contract.messages import FailureClass, RankReport
 from workers.policy.accounting import keep_books, set_preparing
 from workers.policy.actions import Action, Launch, Release, TerminateRanks, Unstage
 from workers.policy.checkpointing import take_results, tend
-from workers.policy.counted_steps import begin_reporting, remember_counted
+from workers.policy.counted_steps import follow_reporting, remember_counted
 from workers.policy.ending import closing, end, end_idle, ended, finish, lose_group, saving
 from workers.policy.failing import (
     LAUNCH_S,
@@ -49,9 +49,11 @@ from workers.policy.incidents import now_training
 from workers.policy.lineup import keep_roster
 from workers.policy.lost_nodes import breaks
 from workers.policy.outputs import await_outputs
+from workers.policy.protection import judge_protection, remember_protection
 from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
 from workers.policy.restoring import locate, stage
 from workers.policy.serving import needed, restart_after, tend_restarts
+from workers.policy.starting_over import remember_start
 from workers.policy.vacating import save_and_vacate, started_small, too_few_nodes
 from workers.policy.verdict import failed, judge, judge_metrics, judge_success, judge_unseen_files, only_secondary, secondary
 from workers.policy.watching import has_served, report_nonfinite, settled, training_since
@@ -112,13 +114,13 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
     ranks = ranks_of(group, seen)
     if not ranks:
         return group
-    if not group.reports_steps and any(r.reports_steps for r in ranks):
-        group = begin_reporting(group)
-        ranks = ranks_of(group, seen)
+    if (switched := follow_reporting(group, ranks)) is not group:
+        group, ranks = switched, ranks_of(switched, seen)
+    group = remember_protection(remember_start(replace(group, ranks=ranks), now), now)
     steps = [r.step for r in ranks if r.step and not r.counted]
     best = max([*steps, group.best_step or 0]) or None
     longest = max([group.longest_pause, *(r.longest_pause for r in ranks if r.longest_pause is not None)])
-    return replace(remember_counted(group, ranks), ranks=ranks, best_step=best, longest_pause=longest)
+    return replace(remember_counted(group, ranks), best_step=best, longest_pause=longest)
 
 
 def _preparing(group: Group, seen: Observation) -> str:
@@ -183,6 +185,8 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
             Stage.ENDING, now
         )
         return Decision(group, (TerminateRanks(group.generation),), "EndRequested", now + end.grace_s)
+    if (refusal := judge_protection(group, ranks, now)) is not None:
+        return fail(group, now, refusal)
     judged = (*ranks, *needed(group, ranks))
     disturbed, verdict = disturbance(group, seen, now), judge(judged)
     if disturbed is not None and (verdict is None or all(secondary(r) for r in judged if failed(r))):

@@ -38,7 +38,7 @@ def training_since(group: Group, ranks: tuple[RankReport, ...], now: float) -> f
     new_steps = [r.new_step_at for r in ranks]
     if all(t is not None for t in new_steps):
         return max(t for t in new_steps if t is not None)
-    if group.reports_steps or any(r.reports_steps for r in ranks):
+    if group.expects_steps or any(r.reports_steps for r in ranks):
         return None
     launched = max(r.started_at or now for r in ranks)
     if group.counted_step is not None and not any(node.index in group.roster.draining for node in group.spec.nodes):
@@ -65,7 +65,7 @@ def silence(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now:
     alive = {r.rank: r for r in ranks if r.ended_at is None}
     if not alive:
         return None
-    if not (group.reports_steps or any(r.reports_steps for r in ranks)):
+    if not (group.expects_steps or any(r.reports_steps for r in ranks)):
         return _unreported_silence(group, seen, alive, now)
     age = _age(group, seen, alive, now, lambda status: status.silent)
     idle = _age(group, seen, alive, now, lambda status: status.silent | status.idle) if group.spec.timeouts.hang_s == "auto" else age
@@ -79,7 +79,7 @@ def _unreported_silence(group: Group, seen: Observation, alive: dict[int, RankRe
     if limit := group.spec.timeouts.silence_s:
         age = _age(group, seen, alive, now, lambda status: status.quiet)
         quiet = Silence(age, now - age, limit, "timeouts.silence_s", steps=False)
-    if group.counted_step is None or (quiet and quiet.over):
+    if (group.counted_step is None and not group.reports_steps) or (quiet and quiet.over):
         return quiet
     age = _age(group, seen, alive, now, lambda status: status.silent)
     return Silence(age, now - age, math.inf, "timeouts.silence_s")

@@ -25,7 +25,7 @@ from api.server.context import Cursor, Number, Ref, ServerContext
 from api.server.pagination import page_of
 from keepstep.client.losses import loss_text
 from orchestrator.core import job_warnings
-from orchestrator.core.at_risk import at_risk
+from orchestrator.core.at_risk import at_risk, describe_cost
 from orchestrator.core.failure_advice import advise_after_failure
 from orchestrator.core.model import Event, Job
 from orchestrator.core.spec_defaults import chosen_values
@@ -192,6 +192,7 @@ def _overview(
         ranks=ranks, deviations={row.report.rank: row.deviation for row in ranks if row.deviation is not None},
         checkpoints=checkpoints, events=events, outputs=outputs, failure_advice=advise_after_failure(job),
         gpu_chart=gpu_chart, chosen=chosen_values(job.spec, job.chosen),
+        protection_cost=describe_cost(job),
         losses=[loss_text(loss.steps, loss.seconds, loss.source) for loss in at_risk(job) or ()],
     )  # fmt: skip
 

@@ -23,6 +23,7 @@ TITLES = {
     "hang": "{who} hung",
     "non_finite": "Metrics stayed NaN or infinite",
     "incomplete": "The script ended before its goal",
+    "low_protection": "The job had too little protection",
     "outputs": "The outputs could not be stored",
     "files_unseen": "The result files could not be checked",
     "agent_lost": "KeepStep's agent died",

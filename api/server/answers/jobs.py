@@ -11,7 +11,7 @@ from keepstep.client import answers
 from keepstep.protocol.report import StepTimes
 from keepstep.reasons import Reason
 from orchestrator.core import job_warnings
-from orchestrator.core.at_risk import Loss, at_risk
+from orchestrator.core.at_risk import Loss, at_risk, describe_cost
 from orchestrator.core.bottleneck import mean_step
 from orchestrator.core.cost_forecast import CostForecast, estimate_stop_time
 from orchestrator.core.estimates import estimated_start, steps_per_second
@@ -31,6 +31,7 @@ from workers.policy.incidents import doubt
 
 def job_answer(job: Job, warnings: Sequence[Event], folder: str, forecast: CostForecast, now: float) -> answers.Job:
     rank_loss, node_loss = map(_loss, at_risk(job) or (None, None))
+    protection = describe_protection(job)
     suspended_at = job.suspended_at if job.state is JobState.SUSPENDED else None
     return answers.Job(
         project=job.project, user=job.user, preemptible=job.preemptible, kind=job.kind, members=_members(job.set_state),
@@ -47,7 +48,15 @@ def job_answer(job: Job, warnings: Sequence[Event], folder: str, forecast: CostF
         rank_loss=rank_loss, node_loss=node_loss, cost_stop=_cost_stop(forecast), next_step=advise_after_failure(job),
         estimated_end_at=utc_or_none(estimate_stop_time(job, forecast, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),
         chosen=chosen_values(job.spec, job.chosen), caveat=job.spec.caveat, message_source=job.message_source,
+        protection=protection["protection"], protection_reason=protection["protection_reason"],
+        protection_cost=protection["protection_cost"], protection_remedy=protection["protection_remedy"],
     )  # fmt: skip
+
+
+def describe_protection(job: Job) -> dict[str, Any]:
+    report = job.protection.report
+    level, reason, remedy = (report.level.value, report.reason, report.remedy or None) if report else (None, None, None)
+    return {"protection": level, "protection_reason": reason, "protection_cost": describe_cost(job), "protection_remedy": remedy}
 
 
 def plan_answer(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import typer
 
@@ -92,6 +92,18 @@ class _Screen:
         self._prefixed, self._timed, self.log = prefixed, timed, log
         self._bar_shown = False  # the next line overwrites it
         self._generation: int | None = None
+        self._state = ""
+        self._protection: tuple[str | None, str | None] = (None, None)
+
+    def show_job(self, job: dict[str, Any]) -> None:
+        """Print what has changed: the job's protection, its state, or both."""
+        state = f"--- {job['id']} {job['state']}: {show.format_message(job) or job['reason']}"
+        protection = job.get("protection"), job.get("protection_reason")
+        if protection != self._protection:
+            show.remark(f"--- protection: {show.format_protection(job)}")
+        if state != self._state:
+            show.remark(state)
+        self._state, self._protection = state, protection
 
     def show(self, rank: int, generation: int, at: str | None, text: str) -> None:
         if self._generation not in (None, generation):
@@ -113,7 +125,7 @@ def _print(event: StreamEvent, screen: _Screen, as_json: bool, ended: Job | None
     elif event.kind == "log":
         screen.show(event.data["rank"], event.data["generation"], event.data.get("at"), event.data["text"])
     elif event.kind == "job":
-        show.remark(f"--- {event.data['id']} {event.data['state']}: {show.format_message(event.data) or event.data['reason']}")
+        screen.show_job(event.data)
     elif event.kind == "end":
         screen.log.end()
         if ended is not None:

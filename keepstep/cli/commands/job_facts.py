@@ -94,12 +94,15 @@ def _nodes(job: Job, ranks: Sequence[Rank]) -> str:
 
 
 def _recovery(job: Job) -> Facts:
+    yield "protection", show.format_protection(job)
     if job["checkpoint_step"] is not None:
         yield "checkpoint", f"step {job['checkpoint_step']:,}"
     if saving := job["checkpoint_progress"]:
         yield "saving", f"step {saving['step']:,}, {100 * saving['bytes'] // max(1, saving['total_bytes'])} % written"
-    for name, loss in (("if a rank fails", job.get("rank_loss")), ("if a node fails", job.get("node_loss"))):  # an older server has neither
-        yield name, loss and loss_text(loss["steps"], loss["seconds"], loss["source"])
+    losses = {"if a rank fails": job.get("rank_loss"), "if a node fails": job.get("node_loss")}  # an older server has neither
+    if job.get("protection") != "none":  # else that line has the loss
+        for name, loss in losses.items():
+            yield name, loss and loss_text(loss["steps"], loss["seconds"], loss["source"])
     yield "restarts", job["restarts"]
     left = {kind: max(0, budget["limit"] - budget["used"]) for kind, budget in job["budgets"].items() if budget["used"]}
     yield "restarts left", ", ".join(f"{count} for {kind}" for kind, count in left.items())

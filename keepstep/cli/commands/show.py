@@ -205,3 +205,12 @@ def format_event(event: Mapping[str, Any]) -> str:
 
 def format_message(job: Mapping[str, Any]) -> str:
     return mark_source(job["message"], job.get("message_source", CONTROL))  # an older server sends none
+
+
+def format_protection(job: Mapping[str, Any]) -> str:
+    """Return the level, and below snapshots also its cost, reason and remedy. Empty until it is known, and from an older server."""
+    level: str = job.get("protection") or ""
+    if level in ("", "snapshots"):
+        return level
+    explanation = ". ".join(filter(None, (job["protection_reason"], job["protection_remedy"])))
+    return f"{level}. {job['protection_cost']}. {mark_source(explanation)}"

@@ -167,8 +167,16 @@ class Job(TypedDict):
     """Since when KeepStep cannot reach the job's processes. null if it can."""
     checkpoint_progress: CheckpointProgress | None
     """The checkpoint that is being written now. null if there is none."""
+    protection: Literal["snapshots", "own_checkpoints", "none"] | None
+    """From where the job goes on after a failure. null until that is known. It stays after the job has ended."""
+    protection_reason: str | None
+    """Why it has this level. The text comes from the job."""
+    protection_cost: str | None
+    """What a failure would cost at this level, in words. `rank_loss` has the numbers."""
+    protection_remedy: str | None
+    """The change that would raise the level. null if there is none. The text comes from the job."""
     rank_loss: Loss | None
-    """What it would cost if a rank failed now. null unless the job is training and reports steps."""
+    """What it would cost if a rank failed now. null unless the job is training and has a step, and with `own_checkpoints`."""
     node_loss: Loss | None
     """The same for a node and its memory."""
     estimated_end_at: Time | None

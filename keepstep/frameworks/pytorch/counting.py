@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import json
 import math
 import os
 import statistics
@@ -15,6 +16,7 @@ import sys
 import time
 import weakref
 from collections import Counter, deque
+from dataclasses import asdict
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -22,8 +24,11 @@ from typing import Any
 import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.frameworks.pytorch.first_update import InitialWeights
+from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.protection import NEVER_RESTORES
 from keepstep.protocol.status_page import StatusPage, unix_time
+from keepstep.rank.protection import require_protection
 
 TAKEOVER = 3  # another update becomes the lead if it runs this often without the lead
 PAUSE_S, PAUSE_FACTOR = 1.0, 3.0  # a step that exceeds both, the second as a multiple of the usual time, included other work
@@ -32,16 +37,16 @@ _hooks = contextlib.ExitStack()
 
 def count_steps() -> None:
     """Install the hooks. They do nothing outside of a job."""
-    counter = _StepCounter()
+    stop_counting()
     uncompiled = cache(torch.compiler.disable)  # not before it is needed, because importing the compiler takes seconds
 
     def before(optimizer: Optimizer, args: Any, options: Any) -> None:
         if not torch.compiler.is_compiling():  # counting must not break the script's graph
-            uncompiled(counter.enter)()
+            uncompiled(_counter.enter)(optimizer)
 
     def after(optimizer: Optimizer, args: Any, options: Any) -> None:
         if not torch.compiler.is_compiling():
-            uncompiled(counter.leave)(optimizer)
+            uncompiled(_counter.leave)(optimizer)
 
     _hooks.enter_context(register_optimizer_step_pre_hook(before))
     _hooks.enter_context(register_optimizer_step_post_hook(after))
@@ -58,9 +63,21 @@ class _StepCounter:
         self._lead: tuple[weakref.ref[Optimizer], int] | None = None  # with the id of its first parameter
         self._uncounted: Counter[tuple[weakref.ref[Optimizer], int]] = Counter()  # updates since the last step
         self._checked_state = 0  # id of the lead's state; ``load_state_dict`` replaces that
+        self._first_state = 0  # the same at the first step
+        self._initial: InitialWeights | None = None
 
-    def enter(self) -> None:
+    def enter(self, optimizer: Optimizer) -> None:
+        """Raises ProtectionTooLow."""
         self._has_entered = True
+        if self._page or self._is_off or "KEEPSTEP_SHM" not in os.environ:
+            return
+        changes_weights = True
+        with contextlib.suppress(Exception):  # ``leave`` reports an unusual optimizer
+            changes_weights = not _has_no_rate(optimizer)
+            if changes_weights and _first_update_file():
+                self._initial = InitialWeights(optimizer)
+        if changes_weights:
+            require_protection(NEVER_RESTORES)
 
     def leave(self, optimizer: Optimizer) -> None:
         is_innermost, self._has_entered = self._has_entered, False  # a wrapper's ``step`` calls another one
@@ -72,6 +89,7 @@ class _StepCounter:
             self._is_off = True
             if self._page:  # else an incident would take the last counted step for the script's last one
                 self._page.board.forget_restored()
+                _forget_first_update()
             print(f"keepstep: The job will show no more steps, because counting them failed: {error!r}", file=sys.stderr, flush=True)
 
     def _updated(self, optimizer: Optimizer) -> None:
@@ -79,7 +97,7 @@ class _StepCounter:
         update, page = (weakref.ref(optimizer), id(first)), self._page
         self._uncounted[update] += 1
         if page is None or self._lead is None:
-            if all(group.get("lr") == 0 for group in optimizer.param_groups):
+            if _has_no_rate(optimizer):
                 return  # torch.distributed.checkpoint creates the state this way, before it loads
             self._begin(optimizer, self._uncounted[update])
         elif page.pid != os.getpid():
@@ -87,10 +105,13 @@ class _StepCounter:
         elif update == self._lead:
             if id(optimizer.state) != self._checked_state and _step_in(optimizer) != page.board.step + 1:
                 page.board.forget_restored()
+                if id(optimizer.state) != self._first_state:
+                    _forget_first_update()
             self._checked_state = id(optimizer.state)
             page.finish_step(page.board.step + 1)
         elif self._lead[0]() is None or self._uncounted[update] >= TAKEOVER:
             page.board.forget_restored()
+            _forget_first_update()
             page.finish_step(page.board.step + self._uncounted[update])
         else:
             return
@@ -104,12 +125,36 @@ class _StepCounter:
             self._is_off = True
             return
         self._page = _Page(board)
+        self._first_state = id(optimizer.state)
+        if board.step:
+            _forget_first_update()
+        elif self._initial and (file := _first_update_file()):
+            write_whole(file, json.dumps(asdict(self._initial.describe(optimizer))).encode())
         if board.step or not (step := _step_in(optimizer)):  # an earlier program of the job's shell script may have trained
             board.forget_restored()
             step = board.step + 1
         else:
             board.restored(step - 1 if step > updates else 0)
         self._page.finish_step(step)
+
+
+_counter = _StepCounter()
+
+
+def _has_no_rate(optimizer: Optimizer) -> bool:
+    return all(group.get("lr") == 0 for group in optimizer.param_groups)
+
+
+def _first_update_file() -> Path | None:
+    """Return None except in rank 0, which stands for all."""
+    shm = os.environ.get("KEEPSTEP_SHM")
+    return NodeFiles(Path(shm)).first_update(0) if shm and os.environ.get("KEEPSTEP_RANK") == "0" else None
+
+
+def _forget_first_update() -> None:
+    """Withdraw the fingerprints, because the training may no longer follow from these weights."""
+    if file := _first_update_file():
+        file.unlink(missing_ok=True)
 
 
 def _step_in(optimizer: Optimizer) -> int | None:

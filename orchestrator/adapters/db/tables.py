@@ -120,6 +120,7 @@ JOBS = Table(
     _added_json("chosen", "[]"),
     Column("references_recorded", Boolean, nullable=False, server_default=false(), index=True),  # servers of 0.2 record none
     Column("message_source", Text, nullable=False, server_default="control"),
+    _added_json("protection", "{}"),
     Index(None, "kind", "state"),
     Index(None, "member_of", "state", "created_at", "id", "name"),  # lists leave members out
     Index(None, "member_of", "ended_at", "id"),

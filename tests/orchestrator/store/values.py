@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, replace
 from typing import Any
 
+from keepstep.protocol.protection import NEVER_RESTORES, FirstUpdate
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.periods import Meter, Period, Share, Waits
@@ -26,6 +27,7 @@ from workers.contract.messages import (
     RankState,
     SaveProgress,
 )
+from workers.contract.protection import ProtectionState, StartHistory, StartKind
 from workers.contract.timesheet import Bucket, Timesheet
 
 FENCE = 0  # of a lease that was never acquired
@@ -51,6 +53,7 @@ def new_job(number: int = 0, **fields: Any) -> Job:
 def retried(job: Job) -> Job:
     """A job that was submitted as a retry and is being deleted."""
     job = replace(job, project="vision", user="ann", chosen=("name",), message_source="attempt-2")
+    job = replace(job, protection=ProtectionState(NEVER_RESTORES, True, StartHistory(1, StartKind.FIRST, 9, FirstUpdate(("f0",), True))))
     return replace(job, parent=job_id(7), origin=Origin(job_id(7), "/store/x/checkpoints/step-5", 5), deleting_at=T0 + 13)
 
 

@@ -138,6 +138,7 @@ def test_tensorflow_workers_get_the_addresses_of_all() -> None:
 def test_keepstep_variables_of_a_rank() -> None:
     env = of_rank(every_steps=100, snapshot_every_steps=5, framework="plain", strategy=None)
     assert {name: value for name, value in env.items() if name.startswith("KEEPSTEP_")} == {
+        "KEEPSTEP_MIN_PROTECTION": "none",
         "KEEPSTEP_CACHE_DIR": "/cache",
         "KEEPSTEP_RANK": "3",
         "KEEPSTEP_WORLD_SIZE": "4",

@@ -1,0 +1,31 @@
+"""Every view of a job shows its protection."""
+
+from __future__ import annotations
+
+from keepstep.client import Client
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from orchestrator.core.states import JobState
+from tests.api.cli.calls import keepstep
+from tests.api.conftest import Running
+from tests.api.pages.histories import trained
+from tests.api.pages.page_text import missing, page_text
+from workers.contract.protection import ProtectionState
+
+UNSAVED = ProtectionState(ProtectionReport(ProtectionLevel.NONE, "The <trainer> saves nothing", "Let it save"))
+
+
+def test_it_is_null_until_it_is_known(server: Running) -> None:
+    job = server.submit(restart={"min_protection": "snapshots"})
+    assert {value for name, value in job.items() if name.startswith("protection")} == {None}
+
+
+def test_a_job_without_protection_says_that_a_failure_costs_all_steps(server: Running) -> None:
+    job = Client().get(trained(server, ranks=1, protection=UNSAVED).id)
+    assert (job["protection"], job["rank_loss"]["steps"], job["rank_loss"]["source"]) == ("none", job["step"], "none")
+    assert f"starts over and repeats {job['step']:,} steps" in job["protection_cost"]
+
+
+def test_it_stays_after_the_end(server: Running) -> None:
+    job = trained(server, ranks=1, state=JobState.SUCCEEDED, ended_at=server.control.clock.now(), protection=UNSAVED).id
+    for text in (keepstep("get", job).stdout, keepstep("logs", "-f", job).stderr, page_text(server, job)):
+        assert not missing(text, "none. After a failure, the training starts over", "[job] The <trainer> saves nothing. Let it save")

@@ -1,0 +1,132 @@
+"""A job's level of protection, its demand for one, and restarts that begin the training again."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.protection import NEVER_RESTORES, FirstUpdate, ProtectionLevel, ProtectionReport
+from keepstep.reasons import Reason
+from tests.workers.make import GENERATION, NOW, group, rank, ranks_seen, recovery, silent, spec
+from workers.contract.group_spec import ResumePolicy
+from workers.contract.messages import RankReport
+from workers.contract.protection import ProtectionState, StartHistory, StartKind
+from workers.contract.timesheet import Bucket
+from workers.policy.group import Group, Stage, new_group
+from workers.policy.protection import DECLARED, PROVEN, SNAPSHOTS, UNSEEN
+from workers.policy.restart import decide_group
+from workers.policy.watching import silence
+
+FALLBACK = ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The trainer resumes by itself")
+RESUME = {"resume": ResumePolicy("last.pt")}
+FIRST = FirstUpdate(("all", "constant"), False)
+OTHER = FirstUpdate(("other",), False)
+
+
+def both(**fields: Any) -> list[RankReport]:
+    return [silent(number, **fields) for number in range(2)]
+
+
+def counted(**fields: Any) -> list[RankReport]:
+    return both(**{"counted": True, "step": 5, "step_at": NOW - 1, "first_step_at": NOW - 5, "new_step_at": NOW - 5} | fields)
+
+
+def decide(before: Group, ranks: list[RankReport]) -> Group:
+    return decide_group(before, ranks_seen(*ranks), NOW).group
+
+
+def new_job(**fields: Any) -> Group:
+    return replace(new_group(spec(**fields), NOW - 30), stage=Stage.TRAINING, generation=GENERATION, incarnations={0: "i0", 1: "i1"})
+
+
+def restarted(**fields: Any) -> Group:
+    """Return a new attempt of a job that had reached step 40."""
+    state = ProtectionState(NEVER_RESTORES, starts=StartHistory(GENERATION - 1, StartKind.FIRST, None, FIRST))
+    return new_job(prior_protection=state, prior_counted_step=40, **fields)
+
+
+def warnings(after: Group) -> list[str]:
+    return [event.message for event in after.events if event.reason == "StartedOver"]
+
+
+@pytest.mark.parametrize(
+    ("ranks", "fields", "report"),
+    [
+        pytest.param(both(), {}, None, id="it loads"),
+        pytest.param([rank(0, restored=0), silent(1)], {}, None, id="one rank has restored"),
+        pytest.param([rank(0, restored=0), rank(1, restored=0)], RESUME, SNAPSHOTS, id="all have"),
+        pytest.param([rank(0, restored=0), silent(1, protection=FALLBACK)], {}, FALLBACK, id="the lowest wins"),
+        pytest.param(both(reports_steps=True, step=1), {}, NEVER_RESTORES, id="only run.step"),
+        pytest.param(counted(), {}, NEVER_RESTORES, id="counted steps"),
+        pytest.param(counted(), RESUME, DECLARED, id="restart.resume"),
+        pytest.param(both(started_at=NOW - 31), {}, UNSEEN, id="no step in sight"),
+        pytest.param(both(started_at=NOW - 31, reports_steps=True), {}, None, id="it loads after keepstep.start"),
+        pytest.param(both(exit_code=0, ended_at=NOW), {}, UNSEEN, id="a short job"),
+    ],
+)
+def test_the_level(ranks: list[RankReport], fields: dict[str, Any], report: ProtectionReport | None) -> None:
+    assert decide(new_job(**fields), ranks).protection.report == report
+
+
+def test_the_level_stays_during_a_slow_restart() -> None:
+    assert decide(new_job(prior_protection=ProtectionState(FALLBACK)), both(started_at=NOW - 99)).protection.report == FALLBACK
+
+
+@pytest.mark.parametrize(
+    ("demanded", "ranks", "is_refused"),
+    [
+        ("snapshots", both(protection=FALLBACK), True),
+        ("own_checkpoints", both(protection=FALLBACK), False),
+        ("own_checkpoints", both(started_at=NOW - 99), False),
+        ("own_checkpoints", both(started_at=NOW - 601), True),
+        ("own_checkpoints", both(exit_code=0, ended_at=NOW), True),
+    ],
+)
+def test_too_little_protection_ends_the_job_without_retries(demanded: str, ranks: list[RankReport], is_refused: bool) -> None:
+    after = decide(new_job(min_protection=demanded, max_user_errors=5), ranks)
+    assert (after.reason, after.failures) == (Reason.PROTECTION_TOO_LOW if is_refused else "", ())
+
+
+@pytest.mark.parametrize(
+    ("loaded", "update", "words", "lost", "report"),
+    [
+        pytest.param(0, FIRST, "so the job lost 40 steps", 40, NEVER_RESTORES, id="the same weights"),
+        pytest.param(None, FIRST, "so the job lost 40 steps", 40, NEVER_RESTORES, id="the same with SGD"),
+        pytest.param(0, FirstUpdate(("other", "constant"), False), "so the job lost 40 steps", 40, NEVER_RESTORES, id="the same norms"),
+        pytest.param(0, OTHER, "Unless the script has loaded its weights", None, NEVER_RESTORES, id="other weights"),
+        pytest.param(None, OTHER, "may have started over", None, NEVER_RESTORES, id="other weights with SGD"),
+        pytest.param(None, FirstUpdate((), True), None, None, PROVEN, id="SGD has its momentum"),
+        pytest.param(4, OTHER, None, 36, PROVEN, id="its own checkpoint"),
+    ],
+)
+def test_only_proof_books_steps_as_lost(
+    loaded: int | None, update: FirstUpdate, words: str | None, lost: int | None, report: ProtectionReport
+) -> None:
+    ranks = counted(loaded_step=loaded, first_update=update, step=9)
+    after = decide(decide(replace(restarted(), recovery=recovery(NOW - 21, NOW - 21, NOW - 21)), ranks), ranks)
+    assert [words in text for text in warnings(after)] == ([True] if words else [])
+    assert (after.incidents[0].lost_steps, after.protection.report) == (lost, report)
+    assert (Bucket.REPEATED_STEPS in after.books.seconds) == (lost is not None)
+
+
+def test_starting_over_needs_no_incident_to_be_noticed() -> None:
+    assert "lost 40 steps. Check that the script saves" in warnings(decide(restarted(**RESUME), counted(first_update=FIRST)))[0]
+    assert "may have started over" in warnings(decide(new_job(), both(started_at=NOW - 31)))[0]
+    assert "lost 40 steps" in warnings(decide(new_job(prior_best_step=40), [rank(n, restored=0, step=1) for n in range(2)]))[0]
+    assert not warnings(decide(restarted(**RESUME), counted(first_update=OTHER)))
+
+
+def test_a_trainer_that_steps_down_after_each_start_keeps_its_count() -> None:
+    joined = both(reports_steps=True)
+    trains = decide(decide(new_job(), joined), counted(protection=FALLBACK, loaded_step=0))
+    assert (trains.counted_step, decide(trains, joined).counted_step) == (5, 5)
+    assert decide(trains, [rank(n, restored=0) for n in range(2)]).reports_steps
+
+
+def test_a_later_stage_without_snapshots_has_no_deadline_for_steps() -> None:
+    ranks = [rank(n, restored=30, reports_steps=False, protection=FALLBACK) for n in range(2)]
+    after = decide(group(Stage.TRAINING), ranks)
+    assert (silence(after, ranks_seen(*ranks), after.ranks, NOW).limit, after.may_hold_state) == (math.inf, True)

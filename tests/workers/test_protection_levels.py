@@ -1,0 +1,99 @@
+"""Levels of protection with real ranks, agents and coordinators."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.workers.local_agents import led_spec
+from tests.workers.local_group import coordinated
+from workers.contract.messages import GroupReport
+from workers.policy.group import Stage
+
+pytestmark = pytest.mark.slow
+
+HELPERS = """
+import os, signal, time, keepstep
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.rank.protection import step_down
+generation = int(os.environ["KEEPSTEP_GENERATION"])
+def fall_back():
+    step_down(ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The trainer is too old", "Upgrade it"))
+def train_with_snapshots():
+    run = keepstep.start()
+    run.restore(state={"w": 0})
+    while run.steps < 6:
+        run.step(state={"w": run.steps})
+        if (generation, run.steps) == (0, 4):
+            os.kill(os.getpid(), signal.SIGKILL)
+"""
+UNSEEDED_SGD = """
+import torch
+if generation == 2:
+    keepstep.start()
+    fall_back()
+model = torch.nn.Sequential(torch.nn.Linear(3, 4), torch.nn.LayerNorm(4))
+if generation == 3:
+    model.load_state_dict(torch.load("weights.pt"))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in range(7 + generation):
+    model(torch.randn(3)).exp().sum().backward()
+    optimizer.step()
+    torch.save(model.state_dict(), "weights.pt")
+if generation < 3:
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+@pytest.fixture
+def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    async def run(script: str, **fields: Any) -> GroupReport:
+        spec = led_spec(tmp_path, processes_per_node=1, snapshot_every_steps=1, **fields)
+        async with coordinated(spec, monkeypatch, HELPERS + script) as group:
+            await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, within=240)
+            return await group.coordinator.report()
+
+    return lambda script, **fields: asyncio.run(run(script, **fields))
+
+
+def test_only_a_start_from_the_initial_weights_counts_as_lost(run_job: Any) -> None:
+    report = run_job(UNSEEDED_SGD, framework="pytorch", strategy="ddp")
+    assert [event.message.partition(".")[0] for event in report.events if event.reason == "StartedOver"] == [
+        "Generation 1 started over, so the job lost 7 steps",
+        "Generation 2 started over, so the job lost 8 steps",
+        "Generation 3 may have started over",
+    ]
+    assert [incident.lost_steps for incident in sorted(report.incidents, key=lambda each: each.key)] == [7, 8, None]
+    assert (report.outcome, report.protection.report.level) == ("SUCCEEDED", "none")
+
+
+@pytest.mark.exhaustive
+def test_a_plain_loop_is_refused_before_its_first_update(run_job: Any, tmp_path: Path) -> None:
+    report = run_job(UNSEEDED_SGD, framework="pytorch", strategy="ddp", min_protection="own_checkpoints")
+    assert (report.reason, list(tmp_path.rglob("weights.pt"))) == ("ProtectionTooLow", [])
+
+
+def test_a_script_cannot_catch_the_refusal(run_job: Any) -> None:
+    report = run_job("try:\n    fall_back()\nexcept Exception:\n    time.sleep(600)", min_protection="snapshots", max_user_errors=3)
+    assert (report.reason, report.generation) == ("ProtectionTooLow", 0)
+    assert "is own_checkpoints. The trainer is too old. Upgrade it" in report.message
+
+
+def test_stepping_down_never_ignores_a_saved_state(run_job: Any) -> None:
+    report = run_job("fall_back() if generation else train_with_snapshots()")
+    assert (report.outcome, report.checkpoint_step) == ("FAILED", 4)
+    assert "has saved step 4, but this training would ignore" in report.message
+
+
+def test_the_saved_state_may_belong_to_a_later_stage(run_job: Any) -> None:
+    report = run_job("keepstep.start()\nfall_back()\ntrain_with_snapshots()")
+    assert (report.outcome, report.resumed_step, report.step, report.protection.report.level) == ("SUCCEEDED", 4, 6, "snapshots")
+
+
+def test_sigterm_ends_a_script_that_has_stepped_down(run_job: Any) -> None:
+    report = run_job("keepstep.start()\nfall_back()\nsignal.raise_signal(signal.SIGTERM)", max_infrastructure=0)
+    assert [incident.signal for incident in report.incidents] == [signal.SIGTERM]

@@ -1,0 +1,39 @@
+"""What a job has shown about its protection. It passes from each attempt to the server, and from there to the next attempt."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from keepstep.protocol.protection import FirstUpdate, ProtectionReport
+
+
+class StartKind(StrEnum):
+    """From where a generation began to train."""
+
+    FIRST = "first"  # no earlier one had trained
+    RESUMED = "resumed"
+    STARTED_OVER = "started_over"
+    UNVERIFIED = "unverified"
+
+
+@dataclass(frozen=True)
+class StartHistory:
+    generation: int = -1  # the newest one with ranks
+    kind: StartKind | None = None  # of that generation; None until it trains
+    step_before: int | None = None  # what the job had reached before it; 0: unknown; None: KeepStep saw no step
+    first_update: FirstUpdate | None = None  # of the job's first start, if its steps were counted
+    first_step: int = 0  # the optimizer's own count before that update
+    highest_lost_step: int = 0  # of all starts that were lost
+
+    @property
+    def counts_from_zero(self) -> bool:
+        """Whether the updates since this start are all of the job's steps."""
+        return self.kind in (StartKind.FIRST, StartKind.STARTED_OVER) and self.first_update is not None and not self.first_step
+
+
+@dataclass(frozen=True)
+class ProtectionState:
+    report: ProtectionReport | None = None  # None until it is known
+    has_stepped_down: bool = False  # its newest training has
+    starts: StartHistory = StartHistory()
