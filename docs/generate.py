@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
+from itertools import groupby
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, get_args
@@ -17,6 +18,7 @@ from api.server.app import create_app
 from api.server.docs import described
 from keepstep.cli.main import add_server_commands, app
 from keepstep.cli.sections import SECTIONS
+from keepstep.patches import list_patches
 from keepstep.reasons import WARNINGS, Affects, EventReason, Reason
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_sections import Section, public_fields
@@ -144,6 +146,15 @@ def type_of(schema: dict[str, Any]) -> str:
     return f"list of {type_of(schema['items'])}" if schema.get("items") else schema.get("type", "any")
 
 
+def patches() -> Blocks:
+    for library, found in groupby(list_patches(), lambda patch: patch.name.partition(".")[0]):
+        rows = []
+        for patch in found:
+            private = sorted(set(re.findall(r"\b_[A-Za-z]\w*", " ".join(patch.needs.values()))))
+            rows.append((f"`{patch.name}`", prose(patch.reason), "yes" * patch.optional, ", ".join(f"`{name}`" for name in private)))
+        yield from (f"## {library}", table(["patch", "lets KeepStep", "optional", "private names"], rows))
+
+
 PARTS = {
     "job spec": job_spec,
     "states": lambda: members(JobState, "state"),
@@ -152,6 +163,7 @@ PARTS = {
     "events": lambda: members(EventReason, "event"),
     "commands": commands,
     "REST API": rest_api,
+    "patches": patches,
 }
 
 

@@ -128,7 +128,7 @@ class EventReason(StrEnum):
     VARIABLE_IGNORED = "VariableIgnored"  # KeepStep preloaded a library before the script set a variable for it. Set that in `env`
     SECRET_NOT_MASKED = "SecretNotMasked"  # a secret is too short to be masked in logs and messages
     SCRIPT_NOT_FOUND = "ScriptNotFound"  # the job was accepted, but the script of its command is not in its code
-    UNTESTED_VERSION = "UntestedVersion"  # KeepStep is not tested with this version of the framework, so the effect is unknown
+    UNTESTED_VERSION = "UntestedVersion"  # KeepStep is not tested with this version of a library, or one of its patches does not fit
     FP32_NOT_FORCED = "Fp32NotForced"  # `keepstep study precision` could not switch the script to fp32
     FINISHED_WITHOUT_PROGRESS = "FinishedWithoutProgress"  # every rank exited with 0, but nothing shows that it trained
 

@@ -125,7 +125,7 @@ def test_the_tested_versions_are_those_that_pip_may_install(module: str) -> None
     assert f"\n{name}=={major}.{minor}." in (ROOT / "constraints.txt").read_text()
 
 
-@pytest.mark.parametrize(("version", "warns"), [("2.6.6", False), ("2.6", False), ("2.60.0", True), ("2.5.1+cpu", True)])
+@pytest.mark.parametrize(("version", "warns"), [("2.6.6", False), ("2.6", False), ("2.60.0", True), ("2.5.1+cpu", False), ("2.4", True)])
 def test_another_version_gets_a_warning(monkeypatch: pytest.MonkeyPatch, version: str, warns: bool) -> None:
     monkeypatch.setitem(sys.modules, "pytorch_lightning", SimpleNamespace(__version__=version))
     monkeypatch.delitem(sys.modules, "keepstep.lightning", raising=False)

@@ -14,27 +14,6 @@ from keepstep.snapshot.tree import StateError
 
 # By library, then by the class that has them. A name may be a dotted path.
 INTERNALS: dict[str, dict[str, str]] = {
-    "torch": {  # only for FSDP
-        "FullyShardedDataParallel": "_handle",
-        "FlatParamHandle": "flat_param uses_sharded_strategy reshard post_reshard",
-        "FlatParameter": "_param_infos _shapes _contiguities _shard_param_infos _shared_param_infos _fsdp_flattened _params",
-        "FSDPParamGroup": "fsdp_params _partial_reduce_output",
-        "FSDPParam": "sharded_param unsharded_accumulated_grad",
-    },
-    "deepspeed": {  # an optimizer of another class is refused
-        "DeepSpeedEngine": """basic_optimizer global_steps global_samples micro_steps skipped_steps dp_world_size has_moe_layers
-            torch_autocast_z0_gradscaler managed_gradient_accumulation _is_gradient_accumulation_boundary _unmanaged_backward_count
-            _take_model_step torch_autocast_enabled zero_quantized_weights""",
-        "DeepSpeedZeroOptimizer": """optimizer round_robin_bit16_groups round_robin_bit16_offsets loss_scaler.cur_scale
-            torch_autocast_gradscaler offloaded_states""",
-        "DeepSpeedZeroOptimizer_Stage3": """optimizer fp16_groups fp32_partitioned_groups_flat loss_scaler.cur_scale
-            torch_autocast_gradscaler offloaded_states swap_optimizer params_in_nvme_and_cpu""",
-        "BF16_Optimizer": "optimizer bf16_groups",
-        "FP16_Optimizer": "optimizer fp16_groups loss_scale_config.cur_scale",
-        "FP16_UnfusedOptimizer": "optimizer fp16_groups loss_scale_config.cur_scale",
-        "DeepSpeedCPUAdam": "opt_id ds_opt_adam.adam_update",
-        "Parameter": "ds_tensor.final_location ds_shape ds_numel ds_process_group ds_secondary_tensor ds_status.name ds_persist partition",
-    },
     "accelerate": {
         "launch": """launch_command launch_command_parser default_config_file simple_launcher multi_gpu_launcher deepspeed_launcher
             tpu_launcher tpu_pod_launcher sagemaker_launcher prepare_simple_launcher_cmd_env prepare_multi_gpu_env
@@ -67,16 +46,7 @@ INTERNALS: dict[str, dict[str, str]] = {
 _NEWEST = {"datasets": "5.2"}  # other versions of these get no warning
 # Names that an object has only at times, so ``require`` cannot check them. ``make test-all`` looks for them in these source files.
 OPTIONAL = {
-    "torch/distributed/fsdp/_flat_param.py": "_local_shard",
-    "torch/distributed/fsdp/_init_utils.py": "_inter_node_pg",
-    "torch/distributed/fsdp/fully_sharded_data_parallel.py": "_flat_param _fsdp_wrapped_module",
-    "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper.py": "_checkpoint_wrapped_module",
-    "torch/amp/grad_scaler.py": "optimizer.found_inf",
     "datasets/fingerprint.py": "fingerprint_rng",
-    "deepspeed/runtime/fp16/loss_scaler.py": "cur_iter last_overflow_iter cur_hysteresis",
-    "deepspeed/runtime/zero/stage3.py": "backup_optimizer _z3_optimizer",
-    "deepspeed/runtime/zero/parameter_offload.py": "ds_id _original_parameters _external_params applied_pre_backward_ref_cnt",
-    "deepspeed/utils/mixed_precision_linkage.py": "_hp_mapping",
     "lightning/fabric/loggers/tensorboard.py": "self._version",
     "transformers/integrations/integration_utils.py": "self.logging_dir",
     "wandb/sdk/wandb_config.py": "self._sanitize",

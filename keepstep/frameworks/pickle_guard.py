@@ -13,9 +13,9 @@ from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any
 
-from keepstep.frameworks.internals import require
 from keepstep.frameworks.model_files import SOURCES
 from keepstep.frameworks.patching import preceded, replaced
+from keepstep.patches.pytorch import LOADER_GUARD, TORCHSCRIPT_GUARD, WORKER_PICKLES
 from keepstep.snapshot.tree import StateError
 
 # Tensors are left out, because their pickles call torch.load, which can run TorchScript.
@@ -61,15 +61,16 @@ def _install_hook() -> None:
     sys.addaudithook(_check_event)  # Python cannot remove it again
     # A part may start loader workers. Their samples and messages do not come from the checkpoint.
     os.register_at_fork(after_in_child=partial(_is_restricted.set, False))
-    pickler: Any = ForkingPickler
-    pickler.loads = staticmethod(restrict_pickle(False)(pickler.loads))
+    WORKER_PICKLES.check(ForkingPickler=ForkingPickler)
+    WORKER_PICKLES.replace(ForkingPickler, loads=staticmethod(restrict_pickle(False)(ForkingPickler.loads)))
 
 
 @cache
 def _guard_torchscript() -> None:
     """``torch.load`` passes an archive of TorchScript on to ``torch.jit.load``, which runs it without Python's pickle."""
-    jit: Any = sys.modules["torch.jit"]
-    jit.load = preceded(partial(_refuse_if_restricted, "TorchScript"), jit.load)
+    jit = sys.modules["torch.jit"]
+    TORCHSCRIPT_GUARD.check(jit=jit)
+    TORCHSCRIPT_GUARD.decorate(jit, load=partial(preceded, partial(_refuse_if_restricted, "TorchScript")))
 
 
 @cache
@@ -78,28 +79,27 @@ def _guard_stateful_loaders() -> None:
     _guard_deserializing(sys.modules[_STATEFUL_LOADER])
     _guard_deserializing(sys.modules[_STATEFUL_WORKER])
     kind = sys.modules[_STATEFUL_LOADER].StatefulDataLoader
+    LOADER_GUARD.check(StatefulDataLoader=kind)
     _mark_imports(kind)
-    start = kind._get_iterator
 
-    def start_guarded(loader: Any) -> Any:
+    def start_guarded(start: Any, loader: Any) -> Any:
         if not _is_imported(loader, loader.next_iter_state):
             return start(loader)
         initialize = partial(_initialize_worker, loader.worker_init_fn)
         with _set_flag(_starts_imported, True), replaced(loader, worker_init_fn=initialize):
             return start(loader)
 
-    kind._get_iterator = start_guarded
+    LOADER_GUARD.wrap(kind, _get_iterator=start_guarded)
 
 
 def _guard_deserializing(module: Any) -> None:
-    require("torchdata", module=module)
-    load = module.try_to_deserialize
+    LOADER_GUARD.check(module=module)
 
-    def load_guarded(*arguments: Any) -> Any:
+    def load_guarded(load: Any, *arguments: Any) -> Any:
         with restrict_pickle(_starts_imported.get() or _is_restricted.get()):
             return load(*arguments)
 
-    module.try_to_deserialize = load_guarded
+    LOADER_GUARD.wrap(module, try_to_deserialize=load_guarded)
 
 
 def _initialize_worker(initialize: Callable[[int], None] | None, worker: int) -> None:
@@ -114,26 +114,25 @@ def _initialize_worker(initialize: Callable[[int], None] | None, worker: int) ->
 def _guard_node_loaders() -> None:
     """The Loader of ``torchdata.nodes`` also keeps the state until it starts."""
     module = sys.modules[_NODE_LOADER]
+    LOADER_GUARD.check(nodes=module)
     _mark_imports(module.Loader)
-    reset = module.LoaderIterator.reset
 
-    def reset_guarded(iterator: Any, initial_state: Any = None) -> None:
+    def reset_guarded(reset: Any, iterator: Any, initial_state: Any = None) -> None:
         with restrict_pickle(_is_imported(iterator.loader, initial_state)):
             reset(iterator, initial_state)
 
-    module.LoaderIterator.reset = reset_guarded
+    LOADER_GUARD.wrap(module.LoaderIterator, reset=reset_guarded)
 
 
 def _mark_imports(kind: Any) -> None:
     """Make the loaders of this class remember whether their state is imported. They may start in a later stage."""
-    load = kind.load_state_dict
 
-    def load_and_mark(loader: Any, state_dict: Any) -> None:
+    def load_and_mark(load: Any, loader: Any, state_dict: Any) -> None:
         if state_dict:  # an empty one leaves the earlier state in place
             setattr(loader, _IMPORT_MARK, SOURCES.is_imported or _is_restricted.get())
         load(loader, state_dict)
 
-    kind.load_state_dict = load_and_mark
+    LOADER_GUARD.wrap(kind, load_state_dict=load_and_mark)
 
 
 def _is_imported(loader: Any, state: Any) -> bool:

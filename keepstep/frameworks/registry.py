@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 from keepstep.reasons import EventReason
 
 if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
+    from contextlib import AbstractContextManager, ExitStack
     from pathlib import Path
 
     from keepstep.frameworks.exposed import Event
@@ -319,8 +319,10 @@ class Updates(Protocol):
     def steady(self, parts: dict[str, Any]) -> Owned | None:
         """Return the tensors that only an optimizer's update should change, if there are any."""
 
-    def announce(self, gate: Gate) -> AbstractContextManager[None]:
-        """Until the context ends, call the gate before each update, and before anything else that is known to change such tensors."""
+    def announce(self, gate: Gate) -> ExitStack | None:
+        """Until the result is closed, call the gate before each update, and before anything else that is known to change such tensors.
+
+        Return None if that is impossible. Then copies must block."""
 
 
 @runtime_checkable

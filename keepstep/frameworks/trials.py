@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from keepstep.patches.pytorch import FP32_STUDY
+
 UNCHANGED = (
     "KeepStep found no autocast or Keras policy to turn off in the first step, so both runs use the same precision. "
     "If your script picks data types itself, pick float32 when `run.force_fp32` is true"
@@ -30,15 +32,15 @@ class Trial:
 
 
 def _torch_fp32(torch: Any) -> None:
-    enter = torch.autocast.__enter__
-
-    def enter_disabled(autocast: Any) -> Any:
-        if autocast._enabled:
+    def enter_disabled(enter: Any, autocast: Any) -> Any:
+        entered = enter(autocast)
+        if torch.is_autocast_enabled(autocast.device):
             switches.add("autocast")
-        autocast._enabled = False  # not in __init__, because decorators exist already
-        return enter(autocast)
+            torch.set_autocast_enabled(autocast.device, False)
+        return entered
 
-    torch.autocast.__enter__ = enter_disabled
+    FP32_STUDY.check(torch=torch)
+    FP32_STUDY.wrap(torch.autocast, __enter__=enter_disabled)  # not __init__, because decorators exist already
 
 
 def _keras_fp32(keras: Any) -> None:

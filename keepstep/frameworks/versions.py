@@ -1,11 +1,24 @@
-"""The versions of the libraries whose internals KeepStep uses, and the warning for all others. The extras have the same ranges."""
+"""The versions of each library that resume exactly, and the warning for all others."""
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterator
 
-TESTED = {
+SUPPORTED = {  # the oldest and the newest minor version
+    "torch": ("2.6", "2.16"),
+    "torchdata": ("0.11", "0.11"),
+    "lightning": ("2.5", "2.6"),
+    "transformers": ("4.51", "5.27"),
+    "accelerate": ("1.2", "1.16"),
+    "deepspeed": ("0.16", "0.20"),
+    "tensorflow": ("2.18", "2.22"),
+    "tf_keras": ("2.18", "2.21"),
+    "keras": ("3.5", "3.16"),
+    "jax": ("0.5", "0.12"),
+}
+TESTED = {  # all tests run with these, so a runtime prefers them
     "torch": "2.13",
     "torchdata": "0.11",
     "lightning": "2.6",
@@ -21,20 +34,24 @@ _ALIASES = {"pytorch_lightning": "lightning"}
 # Scripts use these for other things too. Only our callbacks touch their internals.
 _CALLBACKS = {"lightning": "keepstep.lightning", "transformers": "keepstep.transformers", "accelerate": "keepstep.transformers"}
 UNTESTED = (
-    "This job uses {module} {version}, but KeepStep is tested only with {tested}.x and relies on its internals. A restart may fail or "
-    "differ from an undisturbed run. Install {module}=={tested}.*, or check your script with `keepstep study resume`"
+    "This job uses {module} {version}, but KeepStep is tested only with {oldest} to {newest}. A restart may fail or differ from an "
+    "undisturbed run. Install one of those versions, or check your script with `keepstep study resume`"
 )
 
 
 def untested_libraries() -> Iterator[str]:
     """Yield a warning for each library that the script has imported in another version. It imports none itself."""
-    for module in (*TESTED, *_ALIASES):
+    for module in (*SUPPORTED, *_ALIASES):
         library = _ALIASES.get(module, module)
         if _CALLBACKS.get(library, module) not in sys.modules:
             continue
         if library == "deepspeed" and not getattr(sys.modules.get("deepspeed.comm"), "is_initialized", bool)():  # others import it unasked
             continue
-        tested = TESTED[library]
+        oldest, newest = SUPPORTED[library]
         version = getattr(sys.modules.get(module), "__version__", None)
-        if version is not None and not f"{version}.".startswith(f"{tested}."):
-            yield UNTESTED.format(module=module, version=version, tested=tested)
+        if version is not None and not _parse_minor(oldest) <= _parse_minor(str(version)) <= _parse_minor(newest):
+            yield UNTESTED.format(module=module, version=version, oldest=oldest, newest=newest)
+
+
+def _parse_minor(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:2]]

@@ -22,6 +22,7 @@ from keepstep.launcher.libraries import READS, set_library_ranks
 from keepstep.launcher.process_tree import children
 from keepstep.launcher.side_effects import ARGV
 from keepstep.launcher.translation import rank_command
+from keepstep.patches.patch import repeat_failures
 from keepstep.protocol.messages import LauncherConfig, StartRank
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
@@ -70,6 +71,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
         return _execute(cold_command(program, facts), error_file)
     install_drill_handlers()
     set_library_ranks()
+    repeat_failures()
     sitecustomize.install()
     _draw_seeds()
     if "KEEPSTEP_TRIAL" in os.environ and order.generation == 0:  # trials begin alike, but restart like any job

@@ -47,8 +47,8 @@ def _holds(file: str) -> bool:
 
 
 def _torch_has_started(torch: Any) -> bool:
-    """We name the modules because ``torch.accelerator`` starts the driver in older versions."""
-    modules = [vars(torch).get(name) for name in ("cuda", "xpu", "mtia", torch._C._get_privateuse1_backend_name())]
+    """We look for the modules of devices, because ``torch.accelerator`` starts the driver in older versions."""
+    modules = [value for value in list(vars(torch).values()) if "_is_in_bad_fork" in getattr(value, "__dict__", ())]
     return any(getattr(module, flag, bool)() for module in modules for flag in ("is_initialized", "_is_in_bad_fork"))
 
 

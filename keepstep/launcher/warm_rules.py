@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.launcher.cold_start import READ_AT_IMPORT
+from keepstep.patches.patch import OPTIONAL_PATCHES_VARIABLE
 
 THREADS = "OMP_NUM_THREADS"
 # Prefixes of variables that the dynamic loader, the C library, Python or a native library may read while it loads.
@@ -26,6 +27,8 @@ def refusal(job: Mapping[str, str], warm: Mapping[str, str], read: Collection[st
     """Return why a job cannot use a warm launcher; None if it can. Never shows a value.
 
     ``job``, ``warm``: the environments of the two launchers. ``read``: variables that the warm launcher saw its imports read."""
+    if job.get(OPTIONAL_PATCHES_VARIABLE) == "0":
+        return f"{OPTIONAL_PATCHES_VARIABLE} is 0, and warm launchers have applied these patches already"
     different = sorted(name for name in {*job, *warm} if job.get(name) != warm.get(name) and name not in MAY_DIFFER)
     if early := [name for name in different if name.startswith(READ_EARLY) or name in read]:
         return f"{', '.join(early[:5])} must be set before the import; to start faster, move that from the job's `env` to the nodes"

@@ -2,3 +2,15 @@
 
 ``patch`` has the mechanism. Each other module is a table of ``Patch`` constants for one library, and imports no framework.
 """
+
+from importlib import import_module
+from pkgutil import iter_modules
+
+from keepstep.patches.patch import Patch
+
+
+def list_patches() -> list[Patch]:
+    """Return the patches of all tables, sorted by name."""
+    tables = [import_module(f"{__name__}.{module.name}") for module in iter_modules(__path__)]
+    patches = {value for table in tables for value in vars(table).values() if isinstance(value, Patch)}
+    return sorted(patches, key=lambda patch: patch.name)

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import wraps
+from functools import partial, wraps
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from keepstep.reasons import EventReason
 OPTIONAL_PATCHES_VARIABLE = "KEEPSTEP_OPTIONAL_PATCHES"  # "0" turns them all off
 _REQUIREMENT = re.compile(r"([\w.]+)(?:\(([^)]*)\))?")
 _ABSENT: Any = object()
+_failures: dict[str, str] = {}  # warnings by the name of their patch
 
 
 class PatchMismatch(Exception):
@@ -36,6 +37,7 @@ class Patch:
     name: str  # "library.purpose", with the library's import name
     reason: str  # what it buys, as a phrase that can follow "KeepStep cannot"
     # By class or module: its names, with spaces between them. A name may be a dotted path, and may list parameters: "fit(model, data)".
+    # Names that exist only at times cannot be checked. They stand under the path of their source file, where a test looks for them.
     needs: Mapping[str, str] = field(default_factory=dict)
     optional: bool = False
     has_failed: bool = field(default=False, init=False)
@@ -61,7 +63,7 @@ class Patch:
         except Exception as error:
             if not self.optional:
                 raise
-            self._turn_off(error)
+            self.report_failure(error)
             return None
 
     def wrap(self, owner: Any, **wrappers: Callable[..., Any]) -> ExitStack:
@@ -69,23 +71,29 @@ class Patch:
 
         Close the result to undo it. If the wrapper of an optional patch fails, the caller still gets the original's result.
         """
-        undo: ExitStack | None = self.attempt(self._wrap_all, owner, wrappers)
-        return undo or ExitStack()
+        return self.decorate(owner, **{name: partial(self._bind, wrapper) for name, wrapper in wrappers.items()})
+
+    def decorate(self, owner: Any, **decorators: Callable[[Any], Any]) -> ExitStack:
+        """Like ``wrap``, for functions that must never be skipped, or must be fast. Each decorator returns the original's replacement."""
+        return self.attempt(self._decorate_all, owner, decorators) or ExitStack()
 
     def replace(self, owner: Any, **values: Any) -> ExitStack:
         """Set attributes. Close the result to undo it. If the script sets one meanwhile, the script's value stays."""
-        undo = ExitStack()
-        if self.is_on:
-            for name, value in values.items():
-                undo.callback(_put_back, owner, name, value, vars(owner).get(name, _ABSENT))
-                setattr(owner, name, value)
-        return undo
+        return self.attempt(_set_all, owner, values) or ExitStack()
 
-    def _wrap_all(self, owner: Any, wrappers: Mapping[str, Callable[..., Any]]) -> ExitStack:
-        for name in wrappers:
+    def report_failure(self, error: Exception) -> None:
+        """Warn once that the job goes on without this patch."""
+        if not self.has_failed:
+            self.has_failed = True
+            text = f"KeepStep cannot {self.reason}, because its patch {self.name} failed with {error!r}. Training goes on without it"
+            _failures[self.name] = text
+            _warn(self.name, text)
+
+    def _decorate_all(self, owner: Any, decorators: Mapping[str, Callable[[Any], Any]]) -> ExitStack:
+        for name in decorators:
             if not hasattr(owner, name):
                 raise self._mismatch(name)
-        return self.replace(owner, **{name: self._bind(wrapper, getattr(owner, name)) for name, wrapper in wrappers.items()})
+        return _set_all(owner, {name: _decorate(owner, name, decorator) for name, decorator in decorators.items()})
 
     def _bind(self, wrapper: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(original)
@@ -100,7 +108,7 @@ class Patch:
             except Exception as error:
                 if call.has_raised:
                     raise
-                self._turn_off(error)
+                self.report_failure(error)
             return original(*args, **options) if call.result is _ABSENT else call.result
 
         return patched
@@ -110,12 +118,17 @@ class Patch:
         version = getattr(sys.modules.get(library), "__version__", "in this version")
         return PatchMismatch(f"{library} {version} has no {missing}")
 
-    def _turn_off(self, error: Exception) -> None:
-        self.has_failed = True
-        text = f"KeepStep cannot {self.reason}, because its patch {self.name} failed with {error!r}. Training goes on without it"
-        print(f"keepstep: {text}", file=sys.stderr, flush=True)
-        if shm := os.environ.get("KEEPSTEP_SHM"):
-            leave_note(Path(shm), int(os.environ.get("KEEPSTEP_RANK", 0)), EventReason.UNTESTED_VERSION, self.name, text)
+
+def repeat_failures() -> None:
+    """Warn in a new rank about the patches that failed in its launcher, which may have started before the job."""
+    for name, text in _failures.items():
+        _warn(name, text)
+
+
+def _warn(name: str, text: str) -> None:
+    print(f"keepstep: {text}", file=sys.stderr, flush=True)
+    if shm := os.environ.get("KEEPSTEP_SHM"):
+        leave_note(Path(shm), int(os.environ.get("KEEPSTEP_RANK", 0)), EventReason.UNTESTED_VERSION, name, text)
 
 
 class _RecordedCall:
@@ -136,9 +149,32 @@ class _RecordedCall:
 def _has(owner: Any, path: str, parameters: list[str]) -> bool:
     try:
         found = attrgetter(path)(owner)
-    except AttributeError:
+        return not parameters or inspect.signature(found).parameters.keys() >= set(parameters)
+    except (AttributeError, TypeError, ValueError):  # the last two: it has no signature
         return False
-    return not parameters or inspect.signature(found).parameters.keys() >= set(parameters)
+
+
+def _decorate(owner: Any, name: str, decorator: Callable[[Any], Any]) -> Any:
+    """Return the replacement of a function. A static method stays static, and a class method still gets the class that it is called on."""
+    declared = inspect.getattr_static(owner, name, None) if isinstance(owner, type) else None
+    if isinstance(declared, classmethod):
+
+        @wraps(declared.__func__)
+        def call(kind: type, /, *args: Any, **options: Any) -> Any:
+            return decorator(declared.__get__(None, kind))(*args, **options)
+
+        return classmethod(call)
+    decorated = decorator(getattr(owner, name))
+    return staticmethod(decorated) if isinstance(declared, staticmethod) else decorated
+
+
+def _set_all(owner: Any, values: Mapping[str, Any]) -> ExitStack:
+    """Set all of the attributes, or none."""
+    with ExitStack() as undo:
+        for name, value in values.items():
+            undo.callback(_put_back, owner, name, value, vars(owner).get(name, _ABSENT))
+            setattr(owner, name, value)
+        return undo.pop_all()
 
 
 def _put_back(owner: Any, name: str, ours: Any, before: Any) -> None:

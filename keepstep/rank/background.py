@@ -70,6 +70,10 @@ class Background:
             self._split = Split(draft.arrays, draft.specs, owned)
         if not self._split.is_most:
             return False
+        assert self._updates is not None
+        self._hooks = self._hooks or self._updates.announce(self)
+        if self._hooks is None:
+            return False
         self._follow_updates(draft.devices)
         whole = self._probation > 0 or draft.header.pinned  # a checkpoint outlives the job
         try:
@@ -83,8 +87,7 @@ class Background:
         return True
 
     def _follow_updates(self, devices: set[Any]) -> None:
-        """Make the current streams wait for all updates so far, and hear of those to come."""
-        assert self._updates is not None
+        """Make the current streams wait for all updates so far."""
         accelerator = sys.modules["torch"].accelerator
         for device in devices - self._devices:
             accelerator.synchronize(device)  # we don't know yet on which streams the script updates
@@ -93,9 +96,6 @@ class Background:
         for stream in streams:
             if stream != (current := accelerator.current_stream(stream.device)):
                 current.wait_stream(stream)
-        if self._hooks is None:
-            self._hooks = ExitStack()
-            self._hooks.enter_context(self._updates.announce(self))
 
     def land(self) -> Flight | None:
         """Wait for the flight to end, and return it if there is one."""

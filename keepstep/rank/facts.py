@@ -13,8 +13,8 @@ from typing import Any
 
 from keepstep.data import Batches
 from keepstep.frameworks.arrays import is_a
-from keepstep.frameworks.patching import patched
 from keepstep.frameworks.registry import Adapter, Measures
+from keepstep.patches.pytorch import BATCH_SIZES
 from keepstep.protocol.trial_facts import TrialFacts, to_line
 from keepstep.snapshot.frozen import Frozen
 from keepstep.snapshot.plan import plan_part
@@ -37,7 +37,7 @@ class Facts:
         self._steps += 1
         if self._steps == 1:  # it fills the prefetchers, so its batches do not count
             self._measure("gradient_bytes", self._gradient_bytes)
-            self._follow_sources()
+            BATCH_SIZES.attempt(self._follow_sources)
         elif self._steps <= 1 + COUNTED_STEPS:
             self._measure("global_batch", self._global_batch)
         elif self._steps == 2 + COUNTED_STEPS:
@@ -62,9 +62,11 @@ class Facts:
         return self._framework.gradient_bytes(self._parts()) if isinstance(self._framework, Measures) else None
 
     def _follow_sources(self) -> None:
-        iterator = getattr(sys.modules.get("torch.utils.data.dataloader"), "_BaseDataLoaderIter", None)
-        self._hooks.enter_context(patched(Batches, "_advance", partial(self._counting, lambda batches: batches)))
-        self._hooks.enter_context(patched(iterator, "__next__", partial(self._counting, lambda it: getattr(it, "_index_sampler", None))))
+        if module := sys.modules.get("torch.utils.data.dataloader"):
+            BATCH_SIZES.check(dataloader=module)
+            counting = partial(self._counting, lambda iterator: getattr(iterator, "_index_sampler", None))
+            self._hooks.push(BATCH_SIZES.decorate(module._BaseDataLoaderIter, __next__=counting))
+        self._hooks.push(BATCH_SIZES.decorate(Batches, _advance=partial(self._counting, lambda batches: batches)))
 
     def _counting(self, source_of: Callable[[Any], Any], fetch: Any) -> Any:
         @wraps(fetch)

@@ -135,7 +135,7 @@ class PageLock:
     def _lock(self, vendor: vendors.Vendor, memory: mmap.mmap, device: Any) -> None:
         address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
         try:
-            with sys.modules["torch"].accelerator.device_index(device.index):  # a new thread would start GPU 0
+            with _using_device(device):  # a new thread would start GPU 0
                 vendor.lock_pages(address, len(memory))
         except RuntimeError as error:
             _warn(str(error))
@@ -145,11 +145,18 @@ class PageLock:
         memory.madvise(mmap.MADV_DONTFORK)  # drivers differ in whether a fork inherits locked pages
 
 
+def _using_device(device: Any) -> Any:
+    """Return a context in which ``device`` is the current one. Before torch 2.8, only the device's own module has that."""
+    torch = sys.modules["torch"]
+    using = getattr(torch.accelerator, "device_index", None) or torch.get_device_module(device).device
+    return using(device.index)
+
+
 def _unlock(vendor: vendors.Vendor, address: int, memory: mmap.mmap, device: Any, owner: int) -> None:
     if os.getpid() != owner:  # a fork must not call the driver, nor unmap addresses that it may have reused
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(memory))
         return
-    with contextlib.suppress(RuntimeError), sys.modules["torch"].accelerator.device_index(device.index):  # the GPU may be broken
+    with contextlib.suppress(RuntimeError), _using_device(device):  # the GPU may be broken
         vendor.unlock_pages(address)
 
 

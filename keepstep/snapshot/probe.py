@@ -70,20 +70,17 @@ def _samples(group: Sequence[Any]) -> Any:
 
 def _gather(group: Sequence[Any]) -> Callable[[], Any] | None:
     """Return a function that takes the ``_samples`` of tensors in host memory in one operation. It keeps none of them alive."""
+    import numpy as np
+
     torch, width = sys.modules["torch"], group[0].itemsize
     if not all(one.is_cpu and one.data_ptr() % width == 0 and not one.is_neg() and not one.is_conj() for one in group):
         return None
-    starts, steps = torch.tensor([(one.data_ptr() // width, _diagonal(one.shape, one.stride())) for one in group], device="cpu").split(1, 1)
+    starts, steps = np.hsplit(np.array([(one.data_ptr() // width, _diagonal(one.shape, one.stride())) for one in group]), 2)
     first = int(starts.min())
-    places = starts - first + steps * torch.arange(SAMPLES, device="cpu")
+    places = starts - first + steps * np.arange(SAMPLES)
     memory = (ctypes.c_char * ((int(places.max()) + 1) * width)).from_address(first * width)  # only ``places`` in it are ours
-    span = torch.frombuffer(memory, dtype=_integer(group))
-
-    def take() -> Any:
-        with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():  # a script's mode would crash if it read all of ``span``
-            return span.take(places)
-
-    return take
+    span = np.frombuffer(memory, dtype=_INTEGERS[width])  # not a tensor, because a script's dispatch mode would crash if it read all of it
+    return lambda: torch.from_numpy(span.take(places))
 
 
 @lru_cache(maxsize=4096)

@@ -11,6 +11,7 @@ from pydantic_core import PydanticCustomError
 from keepstep.client.commands import words
 from keepstep.client.invisible_characters import is_hidden
 from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.patches.patch import OPTIONAL_PATCHES_VARIABLE
 from keepstep.protocol.rank_config import ARRAY_VARIABLE, BACKGROUND_VARIABLE
 
 # Validation contexts: a submitted spec must have values for its secrets; a stored one may be older than some rules.
@@ -24,6 +25,7 @@ RESERVED_ENV = frozenset({
     "ROLE_WORLD_SIZE", *(name for row in FRAMEWORKS.values() for name in row.reserved),
 })  # fmt: skip
 RESERVED_ENV_PREFIXES = ("KEEPSTEP_", "MASTER_", "TORCHELASTIC_", "RAY_")
+SETTABLE_ENV = (BACKGROUND_VARIABLE, ARRAY_VARIABLE, OPTIONAL_PATCHES_VARIABLE)
 
 AnyNumber = Annotated[float, Field(allow_inf_nan=False)]
 # For the step of a checkpoint, where null means the latest one too.
@@ -48,7 +50,7 @@ LabelValue = Annotated[str, StringConstraints(pattern=r"^[^\x00-\x1f\x7f]*$", ma
 
 
 def _not_reserved(name: str) -> str:
-    if name in RESERVED_ENV or (name.startswith(RESERVED_ENV_PREFIXES) and name not in (BACKGROUND_VARIABLE, ARRAY_VARIABLE)):
+    if name in RESERVED_ENV or (name.startswith(RESERVED_ENV_PREFIXES) and name not in SETTABLE_ENV):
         raise refuse("is set by KeepStep for each rank; remove it")
     return name
 

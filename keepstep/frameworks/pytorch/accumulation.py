@@ -26,6 +26,7 @@ from keepstep.frameworks.pytorch.engine import has_open_window
 from keepstep.frameworks.pytorch.sharded import fit, laid_out_like, node_of, parameters
 from keepstep.frameworks.pytorch.unsharded import unreduced
 from keepstep.frameworks.pytorch.wrapping import ACCELERATED, ddp_modules, is_engine, scaler_of, uncompiled
+from keepstep.patches.pytorch import SKIPPED_UPDATES
 from keepstep.position.sources import PREPARED
 from keepstep.snapshot.tree import StateError
 
@@ -53,6 +54,8 @@ class Windows:
         self._has_flat_gradients = any(isinstance(module, FullyShardedDataParallel) for module in self._sharded)
         found = (scaler_of(part) or part for part in parts.values())
         self._scalers = [each for each in found if isinstance(each, GradScaler) and each.is_enabled()]
+        for scaler in self._scalers:
+            SKIPPED_UPDATES.check(GradScaler=scaler)
         self._scaled = [scaler._per_optimizer_states for scaler in self._scalers]
 
     @property

@@ -60,9 +60,10 @@ from keepstep.frameworks.pytorch.sharded import (
 from keepstep.frameworks.pytorch.timeouts import lift_timeouts
 from keepstep.frameworks.pytorch.timing import Timing
 from keepstep.frameworks.pytorch.unsharded import reshard, reshard_at_each_step
-from keepstep.frameworks.pytorch.updates import announced
+from keepstep.frameworks.pytorch.updates import announce_updates
 from keepstep.frameworks.pytorch.wrapping import is_engine, scaler_of, uncompiled, unwrap
 from keepstep.frameworks.registry import Gate
+from keepstep.patches.pytorch import BACKGROUND_COPIES, DEFAULT_STORE, FLIGHT_RECORDER, MODULES, TENSORS, TIMEOUTS
 from keepstep.position.sources import begin_restored_epoch
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
@@ -76,12 +77,20 @@ from keepstep.snapshot.writer import RankPosition
 SCALER = "keepstep:scaler"  # in the state of an optimizer from accelerate
 
 
+def check_torch() -> None:
+    """Raise PatchMismatch unless this version has what each snapshot needs."""
+    TENSORS.check(torch=torch, distributed=dist)
+    MODULES.check(Module=torch.nn.Module())
+    DEFAULT_STORE.check(distributed=dist)
+
+
 class Torch:
     """The adapter for PyTorch. ``device`` is the rank's GPU, or else the CPU. ``strategy`` is None."""
 
     strategy: Any = None
 
     def __init__(self, place: RankPosition, launched: bool) -> None:
+        check_torch()
         self._alone, self._world_size = place.world_size == 1, place.world_size
         self.device = choose_device(place.local_rank)
         self.store: Store | None = None
@@ -104,13 +113,13 @@ class Torch:
         if self.timing:
             self.timing.watch({})
         if "KEEPSTEP_SHM" in os.environ:
-            lift_timeouts()
+            TIMEOUTS.attempt(lift_timeouts, self.device)
         if self.device.type != "cpu":  # also if the script's group has only gloo
-            watch_collectives(dist.get_world_size() if dist.is_initialized() else place.world_size)
+            FLIGHT_RECORDER.attempt(watch_collectives, dist.get_world_size() if dist.is_initialized() else place.world_size)
         if not dist.is_initialized():
             self.store, self._joined = create_group(self.device, launched), True
         elif launched and dist.get_world_size() == place.world_size:  # the script or its trainer has joined
-            self.store = dist.distributed_c10d._get_default_store()
+            _, self.store = dist.distributed_c10d._world.pg_map[dist.group.WORLD]
 
     @classmethod
     def join(cls, environment: RankConfig) -> Torch:
@@ -261,10 +270,11 @@ class Torch:
         if self._flat:
             weights = [*filterfalse(is_flattened, weights), *(shard for flat in self._flat.values() for shard in flat.shards())]
         of_engines = [tensor for engine in self._engines.values() for tensor in engine.steady()]
-        return self._ownership.find(weights, self._without_engines_optimizers(parts), of_engines)
+        owned: Owned | None = BACKGROUND_COPIES.attempt(self._ownership.find, weights, self._without_engines_optimizers(parts), of_engines)
+        return owned
 
-    def announce(self, gate: Gate) -> contextlib.AbstractContextManager[None]:
-        return announced(gate)
+    def announce(self, gate: Gate) -> contextlib.ExitStack | None:
+        return announce_updates(gate)
 
     def stepped_optimizers(self) -> Sequence[Any]:
         return self._windows.stepped
@@ -293,8 +303,6 @@ class Torch:
     def close(self) -> None:
         if self.timing:
             self.timing.close()
-        if self.store is not None and not self._alone and os.getsid(0) != os.getpid():  # the job's shell script may start another stage
-            _clear_store(self.store, self._world_size)
         if self._joined and dist.is_initialized():
             dist.destroy_process_group()
         gloo_threads.wait_until_idle()
@@ -316,15 +324,6 @@ class Torch:
         set_random_state(state)
         torch.set_rng_state(state["torch"])
         set_device_random_state(self.device, state)
-
-
-def _clear_store(store: Any, world_size: int) -> None:
-    """Remove the addresses of this process group, because the next one would connect to them. The first rank to leave does it."""
-    with contextlib.suppress(RuntimeError):  # the store is gone
-        if store.add("keepstep/left", 1) % world_size == 1:
-            for key in store.list_keys():
-                if "keepstep/" not in key:
-                    store.delete_key(key)
 
 
 def _copies_buffers(part: Any) -> bool:

@@ -24,7 +24,7 @@ from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_whole
 
 ANSWER_S = 0.5
 STILL_S = 1.0  # NCCL's watchdog notices the end of a collective within 0.1 s
-RECORDERS = ("_dump_nccl_trace_json", "_dump_xccl_trace_json", "_dump_fr_trace_json")  # a build has some; the last serves gloo and others
+RECORDERS = ("_dump_nccl_trace_json", "_dump_fr_trace_json")  # a build has some; the last serves gloo and others
 THREAD = "keepstep-collectives"
 Json = dict[str, Any]
 
@@ -81,7 +81,7 @@ def _dumps(entries: bool) -> list[Json]:
 def _read_entries(unfinished: bool) -> Json:
     torch = sys.modules["torch"]
     if unfinished and torch.cuda.is_initialized():  # a thread begins on GPU 0, and its query would take memory there
-        torch.cuda.set_device(max(range(torch.cuda.device_count()), key=torch._C._cuda_hasPrimaryContext))
+        torch.cuda.set_device(max(range(torch.cuda.device_count()), key=torch.cuda.memory_reserved))
     # Autograd's threads work for the main thread. Python knows them only as dummies.
     others = [one for one in threading.enumerate() if one is not threading.main_thread() and type(one).__name__ != "_DummyThread"]
     return summarize(_dumps(entries=True), {str(one.ident) for one in others})

@@ -15,11 +15,11 @@ import torch.distributed as dist
 
 from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.in_place import write
-from keepstep.frameworks.internals import INTERNALS, require
 from keepstep.frameworks.pytorch.flat import changed_copy
 from keepstep.frameworks.pytorch.placing import Places, placed
 from keepstep.frameworks.pytorch.sharded import laid_out_like, parameters
 from keepstep.frameworks.pytorch.wrapping import ACCELERATED, is_engine, uncompiled
+from keepstep.patches.deepspeed import ENGINE_STATE
 from keepstep.snapshot.shards import ENGINE
 from keepstep.snapshot.tree import StateError
 
@@ -35,11 +35,16 @@ CHANGED_COPY = (
 )
 
 
+def _counts_window(engine: Any) -> bool:
+    """Whether the engine decides which ``step`` updates. Newer versions can leave that to the script."""
+    return not hasattr(type(engine), "managed_gradient_accumulation") or bool(engine.managed_gradient_accumulation())
+
+
 def has_open_window(engine: Any) -> bool:
     """Whether the engine holds gradients that no update has used yet."""
     if engine._is_gradient_accumulation_boundary is not None:  # accelerate sets it for each batch
         return not engine._is_gradient_accumulation_boundary
-    if not engine.managed_gradient_accumulation():
+    if not _counts_window(engine):
         return bool(engine._unmanaged_backward_count)
     return bool(engine.micro_steps % engine.gradient_accumulation_steps())
 
@@ -53,7 +58,7 @@ def engine_of(part: Any) -> Engine | None:
     """Return None unless the part is an engine that trains. Raises StateError."""
     if not is_engine(engine := uncompiled(part)):
         return None
-    require("deepspeed", DeepSpeedEngine=engine)
+    ENGINE_STATE.check(DeepSpeedEngine=engine)
     return None if engine.basic_optimizer is None else Engine(engine)
 
 
@@ -75,7 +80,7 @@ class Passes:
         self.warning: str | None = None
         self.micro_step: int | None = None  # of the newest pass
         self._update, self._updates_seen = None, 0
-        is_lossy = engine.torch_autocast_enabled() or engine.zero_quantized_weights()  # gathering rounds the weights
+        is_lossy = getattr(engine, "torch_autocast_enabled", bool)() or engine.zero_quantized_weights()  # gathering rounds the weights
         self._compares = engine.zero_optimization_partition_weights() and not is_lossy
         engine.keepstep_passes = self
         engine.register_forward_pre_hook(torch.compiler.disable(self._before))
@@ -104,7 +109,7 @@ class Engine:
         self.optimizers = [engine.optimizer, engine.basic_optimizer, *self._bases]
         self._layout = self._describe()
         if is_a(self._bases[0], "deepspeed.ops.adam.DeepSpeedCPUAdam"):
-            require("deepspeed", DeepSpeedCPUAdam=self._bases[0])
+            ENGINE_STATE.check(DeepSpeedCPUAdam=self._bases[0])
             self._bases[0].register_step_pre_hook(_forget_powers)
         self.passes: Passes = vars(engine).get("keepstep_passes") or Passes(engine)
 
@@ -139,11 +144,10 @@ class Engine:
         return [*found["masters"], *filter(torch.is_tensor, moments)]
 
     def _scale(self) -> dict[str, Any]:
-        scaler = getattr(self._wrapper, "loss_scaler", None) or getattr(self._wrapper, "loss_scale_config", None)
-        return vars(scaler) if scaler else {}
+        return {} if self._wrapper is None else vars(_find_loss_scaler(self._wrapper))
 
     def _helpers(self) -> dict[str, Any]:
-        scaler = self._engine.torch_autocast_z0_gradscaler or getattr(self._wrapper, "torch_autocast_gradscaler", None)
+        scaler = getattr(self._engine, "torch_autocast_z0_gradscaler", None) or getattr(self._wrapper, "torch_autocast_gradscaler", None)
         return {name: each for name, each in {"scheduler": self._engine.lr_scheduler, "scaler": scaler}.items() if each is not None}
 
     def state(self) -> dict[str, Any]:
@@ -182,11 +186,18 @@ class Engine:
 
 def _check(wrapper: Any) -> None:
     kind = type(wrapper).__name__
-    if kind not in INTERNALS["deepspeed"]:
+    if kind not in ENGINE_STATE.needs:
         raise StateError(f"KeepStep cannot save DeepSpeed's {kind}. Use plain ZeRO, with or without offload_optimizer")
-    require("deepspeed", **{kind: wrapper})
+    ENGINE_STATE.check(**{kind: wrapper})
+    if kind != "BF16_Optimizer":
+        ENGINE_STATE.check(LossScaler=_find_loss_scaler(wrapper))
     if getattr(wrapper, "swap_optimizer", False) or getattr(wrapper, "params_in_nvme_and_cpu", False):
         raise StateError("KeepStep cannot save what DeepSpeed offloads to NVMe. Offload to the device `cpu`")
+
+
+def _find_loss_scaler(wrapper: Any) -> Any:
+    """Return the object that has the fields ``SCALE``. In older versions, an fp16 optimizer without ZeRO has them itself."""
+    return getattr(wrapper, "loss_scaler", None) or getattr(wrapper, "loss_scale_config", wrapper)
 
 
 def _beside(param: torch.Tensor, value: Any) -> Any:

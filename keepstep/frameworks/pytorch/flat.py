@@ -13,15 +13,17 @@ import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import FullyShardedDataParallel
 
+from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.in_place import write
-from keepstep.frameworks.internals import require
 from keepstep.frameworks.pytorch.sharded import fit, node_of
+from keepstep.patches.deepspeed import PARTITIONS
+from keepstep.patches.pytorch import FSDP
 from keepstep.snapshot.saved_arrays import Reads, loaded
 from keepstep.snapshot.shards import FLAT, is_flat, sharded
 from keepstep.snapshot.tree import StateError
 
-WRAPPERS = ("_fsdp_wrapped_module", "_checkpoint_wrapped_module")  # a state_dict leaves them out of its names
 EXTRA = "_extra_state"
+ZERO_PARAMETERS = "deepspeed.runtime.zero.parameter_offload.ZeROOrderedDict"
 OF_ZERO = frozenset({"_original_parameters", "_external_params", "applied_pre_backward_ref_cnt", "ds_grads_remaining"})
 
 
@@ -50,7 +52,7 @@ class FlatModule:
         self._wrappers = [each for each in module.modules() if isinstance(each, FullyShardedDataParallel) and _has_shard(each)]
         self._partitioned = [param for param in module.parameters() if hasattr(param, "ds_tensor")]
         for param in self._partitioned:
-            require("deepspeed", Parameter=param)
+            PARTITIONS.check(Parameter=param)
             if param.ds_tensor.dtype != param.dtype or param.ds_tensor.final_location == "nvme":
                 raise StateError("DeepSpeed keeps its weights quantized or on NVMe, which KeepStep cannot save. Turn that option off")
         if any(isinstance(value, torch.Tensor) and is_flattened(value) for value in self.contents().values()):
@@ -60,7 +62,8 @@ class FlatModule:
         """Return the shards, the other parameters and the buffers, under the names of an unwrapped module's ``state_dict``."""
         shards: dict[int, dict[str, Any]] = {}
         for wrapper in self._wrappers:
-            shards.setdefault(id(wrapper.module), {})["_flat_param"] = None
+            flat_keys = (key for key, param in wrapper.module._parameters.items() if param is wrapper._handle.flat_param)
+            shards.setdefault(id(wrapper.module), {}).update(dict.fromkeys(flat_keys))
             for owner, key, shard in _fsdp_shards(wrapper):
                 shards.setdefault(id(owner), {})[key] = shard
         found: dict[str, Any] = {}
@@ -114,7 +117,8 @@ def users_modules(name: str, root: torch.nn.Module) -> Iterator[tuple[str, torch
             fields = vars(module)
             # FSDP may turn a parameter into a plain attribute, which is a view of memory that it frees after each pass.
             views = {field for field, value in fields.items() if isinstance(value, torch.Tensor) and _is_flat_view(value)}
-            of_zero = OF_ZERO.union(field for field in fields if field.startswith("ds_")) if "ds_id" in fields else frozenset()
+            is_of_zero = "ds_id" in fields or is_a(module._parameters, ZERO_PARAMETERS)  # older versions set no ds_id
+            of_zero = OF_ZERO.union(field for field in fields if field.startswith("ds_")) if is_of_zero else frozenset()
             yield key, module, of_zero | views
 
 
@@ -123,17 +127,19 @@ def _is_flat_view(tensor: torch.Tensor) -> bool:
 
 
 def _has_shard(wrapper: Any) -> bool:
-    require("torch", FullyShardedDataParallel=wrapper)
+    FSDP.check(FullyShardedDataParallel=wrapper)
     if wrapper._handle:
-        require("torch", FlatParamHandle=wrapper._handle, FlatParameter=wrapper._handle.flat_param)
+        FSDP.check(FlatParamHandle=wrapper._handle, FlatParameter=wrapper._handle.flat_param)
     return bool(wrapper._handle)
 
 
 def _named(module: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the modules with their prefixes in a ``state_dict``, which leaves out wrappers."""
     yield prefix, module
     for name, child in module._modules.items():
         if child is not None:
-            yield from _named(child, prefix if name in WRAPPERS else f"{prefix}{name}.")
+            is_wrapped = name == "_checkpoint_wrapped_module" or (isinstance(module, FullyShardedDataParallel) and child is module.module)
+            yield from _named(child, prefix if is_wrapped else f"{prefix}{name}.")
 
 
 def _fsdp_shards(wrapper: Any) -> Iterator[tuple[Any, str, FlatShard]]:

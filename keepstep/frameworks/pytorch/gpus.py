@@ -8,6 +8,7 @@ import torch
 
 from keepstep.accelerators.presence import given_gpus, require_gpus
 from keepstep.accelerators.torch_build import accelerator_type
+from keepstep.patches.pytorch import MISSING_GPUS
 
 
 def visible_gpus() -> int:
@@ -18,12 +19,10 @@ def visible_gpus() -> int:
 
 
 def _reason() -> str:
-    if not hasattr(torch, "accelerator"):
-        return f"PyTorch {torch.__version__} is too old for KeepStep on GPUs"
-    if accelerator_type() is None:
-        return f"PyTorch {torch.__version__} is built for CPUs only"
+    if not torch.backends.cuda.is_built():
+        return "" if accelerator_type() else f"PyTorch {torch.__version__} is built for CPUs only"
     try:
-        getattr(torch._C, "_cuda_init", str)()
+        torch.cuda.init()
     except RuntimeError as error:
         return str(error)
     return ""
@@ -33,6 +32,7 @@ def check_at_first_use() -> None:
     """Check the GPUs when the script first asks for them. Any earlier would start CUDA before the script can set its variables.
 
     ``torch.cuda.is_available`` calls the wrapped functions. It must stay as it is, because torch.compile knows it by its identity."""
+    MISSING_GPUS.check(torch=torch)
     has_cuda = hasattr(torch._C, "_cuda_getDeviceCount")
     owner, name = (torch._C, "_cuda_getDeviceCount") if has_cuda else (torch.cuda, "_is_compiled")
     original = getattr(owner, name)
@@ -42,7 +42,7 @@ def check_at_first_use() -> None:
         if given_gpus() is not None:
             if has_cuda or accelerator_type() is None:
                 require_gpus("PyTorch", int(answer), _reason)
-            setattr(owner, name, original)
+            undo.close()
         return answer
 
-    setattr(owner, name, checked)
+    undo = MISSING_GPUS.replace(owner, **{name: checked})

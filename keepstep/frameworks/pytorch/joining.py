@@ -10,6 +10,7 @@ import torch.distributed as dist
 
 from keepstep.frameworks.pytorch.device import CPU
 from keepstep.frameworks.pytorch.timeouts import NEVER
+from keepstep.patches.pytorch import CPU_COLLECTIVES
 from keepstep.rank.agreement import Store
 
 MAX_GLOO_RANKS = 256  # gloo connects each pair of ranks, at every restart
@@ -37,8 +38,9 @@ def create_group(device: torch.device, launched: bool) -> Store:
 def _serve_cpu_tensors() -> None:
     """Add gloo to the default group. With the backend "cpu:gloo,cuda:nccl", libraries would not recognize NCCL by its name."""
     if dist.get_world_size() <= MAX_GLOO_RANKS:
+        CPU_COLLECTIVES.check(ProcessGroup=dist.ProcessGroup)
         gloo = dist.new_group(backend="gloo", group_desc="cpu")._get_backend(CPU)
-        dist.distributed_c10d._get_default_group()._register_backend(CPU, dist.ProcessGroup.BackendType.GLOO, gloo)
+        dist.group.WORLD._register_backend(CPU, dist.ProcessGroup.BackendType.GLOO, gloo)
         gloo.barrier().wait()  # the flight recorder knows a member only after its first collective
     elif dist.get_rank() == 0:
         remedy = 'If you need that, pass them to a group from torch.distributed.new_group(backend="gloo")'

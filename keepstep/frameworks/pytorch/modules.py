@@ -12,14 +12,19 @@ from keepstep.frameworks.arrays import span
 from keepstep.frameworks.in_place import write
 from keepstep.frameworks.pytorch.placing import Places, placed
 from keepstep.frameworks.pytorch.sharded import fit_module, read_into
+from keepstep.patches.pytorch import DIRECT_RESTORE
 from keepstep.snapshot.saved_arrays import Reads, loaded
 from keepstep.snapshot.shards import is_sharded, is_subclass
 
+_STATE_DICT = torch.nn.Module.state_dict
+
 
 def module_state(module: torch.nn.Module) -> dict[str, Any]:
-    """Return the same tensors as ``_loadable_state``, in a third of the time."""
-    state: dict[str, Any] = {}
-    return state if _collect(module, "", state) else _loadable_state(module)
+    """Return the same tensors as ``_loadable_state``. If it can, it does not detach them, which takes most of the time."""
+    if getattr(module.state_dict, "__func__", None) is not _STATE_DICT:
+        return _loadable_state(module)
+    with torch.no_grad():  # a hook may compute with them
+        return dict(module.state_dict(keep_vars=True))
 
 
 def _loadable_state(module: torch.nn.Module) -> dict[str, Any]:
@@ -40,7 +45,7 @@ def weight_names(module: torch.nn.Module) -> frozenset[str]:
 
 
 def load_module(module: torch.nn.Module, state: dict[str, Any], places: Places, device: torch.device) -> None:
-    live, direct = _loadable_state(module), _spans(module) - _customized(module) - {None}
+    live, direct = _loadable_state(module), DIRECT_RESTORE.attempt(_find_direct_spans, module) or ()
     with Reads() as reads:
         known = (key for key in state if isinstance(live.get(key), torch.Tensor) and not is_lazy(live[key]) and span(live[key]) in direct)
         done = {key: live[key] for key in known if read_into(reads, key, state[key], live[key])}
@@ -56,6 +61,12 @@ def load_module(module: torch.nn.Module, state: dict[str, Any], places: Places, 
 
 def _spans(module: torch.nn.Module) -> set[Any]:
     return {span(tensor) for tensor in (*module.parameters(), *module.buffers()) if not is_lazy(tensor)}
+
+
+def _find_direct_spans(module: torch.nn.Module) -> set[Any]:
+    """Return the spans of the weights that may get their saved values before ``load_state_dict``."""
+    DIRECT_RESTORE.check(Module=module)
+    return _spans(module) - _customized(module) - {None}
 
 
 def _customized(module: torch.nn.Module) -> set[Any]:
@@ -77,35 +88,3 @@ def _move_metrics(module: torch.nn.Module) -> None:
     for metric in module.modules():
         if isinstance(metric, kind) and metric.device.type != "cpu":
             metric.to(metric.device)
-
-
-def _collect(module: torch.nn.Module, prefix: str, state: dict[str, Any]) -> bool:
-    """Collect tensors as torch.nn.Module.state_dict does. Return False if the module customizes its state_dict."""
-    kind, fields = type(module), module.__dict__
-    if (
-        kind.state_dict is not _STATE_DICT
-        or kind._save_to_state_dict is not _SAVE_TO_STATE_DICT
-        or kind.get_extra_state is not _GET_EXTRA_STATE
-        or "state_dict" in fields
-        or "_save_to_state_dict" in fields
-        or fields["_state_dict_hooks"]
-        or not all(getattr(hook, "__module__", None) == _RESHARDS for hook in fields["_state_dict_pre_hooks"].values())
-    ):
-        return False
-    for hook in fields["_state_dict_pre_hooks"].values():
-        hook(module, prefix, False)
-    for name, parameter in fields["_parameters"].items():
-        if parameter is not None:
-            state[prefix + name] = parameter
-    passing = fields["_non_persistent_buffers_set"]
-    for name, buffer in fields["_buffers"].items():
-        if buffer is not None and name not in passing:
-            state[prefix + name] = buffer
-    children = fields["_modules"]
-    return not children or all(child is None or _collect(child, f"{prefix}{name}.", state) for name, child in children.items())
-
-
-_RESHARDS = "torch.distributed.fsdp._fully_shard._fsdp_param_group"  # its hook only puts the shards back into their modules
-_STATE_DICT = torch.nn.Module.state_dict
-_SAVE_TO_STATE_DICT = torch.nn.Module._save_to_state_dict
-_GET_EXTRA_STATE = torch.nn.Module.get_extra_state

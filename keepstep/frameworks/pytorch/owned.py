@@ -32,8 +32,7 @@ class Ownership:
     def find(self, parameters: Iterable[torch.Tensor], parts: dict[str, Any], of_engines: Sequence[torch.Tensor] = ()) -> Owned | None:
         """See ``Updates.steady``. Only DeepSpeed has aliases of the tensors ``of_engines``, and ``updates`` announces its writes."""
         optimizers = [part.optim if is_zero(part) else part for part in parts.values() if isinstance(part, Optimizer)]
-        is_old = not hasattr(torch, "accelerator") or not hasattr(torch._C, "_storage_Use_Count")
-        if is_old or not (optimizers or of_engines):
+        if not (optimizers or of_engines):
             return None
         entries = [entry for optimizer in optimizers for entry in getattr(optimizer, "state", {}).values() if isinstance(entry, dict)]
         owners = [*parameters, *of_engines, *chain.from_iterable(map(dict.values, entries))]
@@ -41,11 +40,13 @@ class Ownership:
         if not PLAIN.issuperset(map(type, tensors)) or {one.layout for one in tensors} != {torch.strided}:
             pairs = [(owner, one) for owner in owners for one in _plain_inside(owner) if one.layout is torch.strided]
             owners, tensors = [owner for owner, _ in pairs], [one for _, one in pairs]
-        users = torch._C._storage_Use_Count
-        seen = [tensor.data_ptr() for tensor in tensors], [users(tensor.untyped_storage()._cdata) for tensor in tensors]
+        addresses = [tensor.data_ptr() for tensor in tensors]
+        if not hasattr(torch._C, "_storage_Use_Count"):  # old builds for CPUs. Then any tensor may have an alias
+            return Owned(owners, tensors, addresses, frozenset(addresses)) if tensors else None
+        seen = addresses, [torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) for tensor in tensors]
         if seen != self._seen:
             self._seen, self._aliased = seen, _aliased(tensors, parts) - {tensor.data_ptr() for tensor in of_engines}
-        return Owned(owners, tensors, seen[0], self._aliased) if tensors else None
+        return Owned(owners, tensors, addresses, self._aliased) if tensors else None
 
 
 def _plain_inside(value: Any) -> list[Any]:
@@ -69,8 +70,8 @@ def _aliased(tensors: list[Any], parts: dict[str, Any]) -> frozenset[int]:
 
 
 def _padded_shards(parts: dict[str, Any]) -> Iterator[Any]:
-    """Yield the aliases from which fully_shard gathers parameters. If a version of torch keeps them elsewhere, that costs only time."""
+    """Yield the plain tensors that fully_shard holds. Among them are the aliases from which it gathers parameters."""
     modules = (module for part in parts.values() if isinstance(part, torch.nn.Module) for module in part.modules())
     for group in fsdp_groups(modules):
         for param in getattr(group, "fsdp_params", ()):
-            yield from _plain_inside(getattr(param, "_sharded_param_data", None))
+            yield from (value for value in vars(param).values() if type(value) is torch.Tensor)

@@ -6,15 +6,16 @@ The process crashes if two profilers run at once, or if one thread stops the pro
 from __future__ import annotations
 
 import gc
+import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from functools import partial
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any
 
 import torch
 
-from keepstep.frameworks.patching import patched, preceded
+from keepstep.patches.pytorch import PROFILER
 
 WAIT_S = 30.0  # for our trace to end; limited, because training may depend on the thread that waits
 
@@ -36,10 +37,8 @@ def profiled(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
         elif not ended.wait(WAIT_S):
             raise RuntimeError("`keepstep profile` is tracing this rank, and PyTorch allows only one profiler. Start yours after the trace")
 
-    module, wrap = torch.autograd.profiler, partial(preceded, make_way)
     try:
-        # Patch first, so that no thread starts a profiler between the check and ours.
-        with patched(module, "_prepare_profiler", wrap), patched(module, "_run_on_profiler_start", wrap):
+        with _precede_profilers(make_way):  # first, so that no thread starts a profiler between the check and ours
             if _script_has_profiler():
                 raise RuntimeError("the script has its own profiler, and PyTorch allows only one. Use its trace, or remove it")
             with _OurProfiler() as profiler:
@@ -49,8 +48,25 @@ def profiled(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
         ended.set()
 
 
+def _precede_profilers(make_way: Callable[[], None]) -> ExitStack:
+    """Call ``make_way`` before any profiler starts, until the result is closed."""
+
+    def start(original: Any, profiler: Any) -> Any:
+        if getattr(profiler, "enabled", True):
+            make_way()
+        return original(profiler)
+
+    PROFILER.check(torch=torch)
+    module = torch.autograd.profiler
+    with PROFILER.wrap(torch.profiler.profile, prepare_trace=start) as hooks:
+        for kind in (module.profile, module.emit_nvtx, module.emit_itt):
+            hooks.enter_context(PROFILER.wrap(kind, __enter__=start))
+        return hooks.pop_all()
+
+
 def _script_has_profiler() -> bool:
     """Return whether one runs in this thread or in another, or exists and may be waiting for its schedule."""
-    if torch.autograd._profiler_enabled() or torch.autograd.profiler._is_profiler_enabled:
+    if torch.autograd.profiler._is_profiler_enabled:
         return True
-    return any(kind is not _OurProfiler and issubclass(kind, torch.profiler.profile) for kind in map(type, gc.get_objects()))
+    profilers = torch.profiler.profile, getattr(sys.modules.get("torch.autograd.profiler_legacy"), "profile", ())
+    return any(kind is not _OurProfiler and issubclass(kind, profilers) for kind in map(type, gc.get_objects()))

@@ -16,7 +16,6 @@ from typing import Any, cast
 
 import torch
 from torch.distributed.tensor import DTensor, Replicate, Shard
-from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 from torch.nn.parameter import is_lazy
 
 from keepstep.frameworks.pytorch.subclasses import PLAIN, allow_settings, assembled, taken_apart
@@ -25,13 +24,12 @@ from keepstep.snapshot.shards import SCATTERED, SHARDED, Box, is_sharded, is_sub
 from keepstep.snapshot.tree import Packed, StateError
 
 BLOCKS = "quantized blocks"  # as a placement: a tensor inside a subclass that is not a box of the whole, such as its scales
-_LAYOUT = attrgetter("mesh", "placements", "tensor_meta")  # of a spec
-_DESCRIBED: dict[int, tuple[Any, Any, tuple[Any, Any, Any]]] = {}  # by the id of a spec, which its entry keeps alive
+_LAYOUT = attrgetter("device_mesh", "placements", "shape")  # of a DTensor
 
 
 def refuse_unsharded(name: str, part: Any) -> None:
     """Raise StateError for wrappers whose state only a collective operation can read."""
-    if is_zero(part) and part._overlap_with_ddp:
+    if is_zero(part) and not isinstance(getattr(part, "optim", None), torch.optim.Optimizer):  # with that option, it is functional
         raise StateError(f"restore: {name} has overlap_with_ddp=True, which is not supported. Leave out this option")
 
 
@@ -46,7 +44,7 @@ def node_of(value: Any) -> Any:
         return value
     if not isinstance(value, DTensor):
         return taken_apart(value, value, lambda inner: inner)
-    local, (shape, names, offset) = value._local_tensor, _described(value)
+    local, (shape, names, offset) = value._local_tensor, _described(*_LAYOUT(value))
     if type(local) in PLAIN:
         return sharded(shape, names, offset, local)
 
@@ -57,21 +55,13 @@ def node_of(value: Any) -> Any:
     return taken_apart(local, value, shard)
 
 
-def _described(tensor: DTensor) -> tuple[Sequence[int], Sequence[str], Sequence[int] | None]:
+@lru_cache(maxsize=65536)
+def _described(mesh: Any, placements: tuple[Any, ...], shape: torch.Size) -> tuple[Sequence[int], Sequence[str], Sequence[int] | None]:
     """Return (shape, placements, offset). It remembers them, because each snapshot asks for thousands of tensors."""
-    spec, shape = tensor._spec, tensor.shape
-    known = _DESCRIBED.get(id(spec))
-    if known is None or known[1] is not spec.placements or known[2][0] != shape:
-        placements = tuple(spec.placements)
-        if any(placement.is_partial() for placement in placements):
-            raise StateError(
-                f"a DTensor with placements {placements} holds partial sums, which cannot be saved. Call redistribute on it first"
-            )
-        if len(_DESCRIBED) > 65536:
-            _DESCRIBED.clear()
-        offset = _box(tuple(shape), spec.mesh, placements).offset if _is_box(placements) else None
-        known = _DESCRIBED[id(spec)] = spec, spec.placements, (shape, [str(placement) for placement in placements], offset)
-    return known[2]
+    if any(placement.is_partial() for placement in placements):
+        raise StateError(f"a DTensor with placements {placements} holds partial sums, which cannot be saved. Call redistribute on it first")
+    offset = _box(tuple(shape), mesh, placements).offset if _is_box(placements) else None
+    return shape, [str(placement) for placement in placements], offset
 
 
 def module_nodes(state: dict[str, Any]) -> Any:
@@ -99,7 +89,7 @@ def _packed(tree: Any, keys: Any, values: list[Any], convert: Callable[[], dict[
     arrays = [value._local_tensor if type(value) is DTensor else value for value in values]
     if keys is None or not PLAIN.issuperset(map(type, arrays)):
         return convert()
-    return Packed(arrays, (keys, [_LAYOUT(value._spec) if type(value) is DTensor else None for value in values]), convert)
+    return Packed(arrays, (keys, [_LAYOUT(value) if type(value) is DTensor else None for value in values]), convert)
 
 
 def fit_module(state: Mapping[str, Any], live: Mapping[str, Any]) -> dict[str, Any]:
@@ -217,7 +207,16 @@ def _is_box(placements: Sequence[Any]) -> bool:
 
 @lru_cache(maxsize=65536)
 def _box(shape: tuple[int, ...], mesh: Any, placements: tuple[Any, ...]) -> Box:
-    local, offset = compute_local_shape_and_global_offset(shape, mesh, placements)
+    """Return this rank's part. ``Shard`` splits like ``torch.chunk``, and an empty part begins at the end of its dimension."""
+    if (coordinate := mesh.get_coordinate()) is None:  # the rank is not in the mesh
+        return Box((), (0,))
+    local, offset = list(shape), [0] * len(shape)
+    for placement, index, ranks in zip(placements, coordinate, mesh.shape, strict=True):
+        if isinstance(placement, Shard):
+            dim = placement.dim
+            chunk = -(-local[dim] // ranks)
+            local[dim] = max(0, min(chunk, local[dim] - index * chunk))
+            offset[dim] = offset[dim] + index * chunk if local[dim] else shape[dim]
     return Box(tuple(offset), tuple(local))
 
 
@@ -233,9 +232,13 @@ def is_zero(part: Any) -> bool:
     return module is not None and isinstance(part, module.ZeroRedundancyOptimizer)
 
 
+def _index_parameters(zero: Any) -> dict[torch.Tensor, int]:
+    return {param: index for index, param in enumerate(parameters(zero))}
+
+
 def zero_state(zero: Any) -> dict[str, Any]:
     """Return this rank's part: the state of its own parameters by their index among all, and the settings of the groups."""
-    place = zero._param_to_index
+    place = _index_parameters(zero)
     groups = [{key: value for key, value in group.items() if key != "params"} for group in zero.param_groups]
     entries = {place[param]: {key: node_of(value) for key, value in entry.items()} for param, entry in zero.optim.state.items()}
     return {"state": {SCATTERED: entries}, "param_groups": groups}
@@ -245,10 +248,10 @@ def local_state_of_zero(zero: Any, state: dict[str, Any]) -> dict[str, Any]:
     """Restore the settings of the groups. Return the state for its local optimizer, with the parameters that this rank has now."""
     if len(state["param_groups"]) != len(zero.param_groups):
         raise StateError(f"it has {len(zero.param_groups)} parameter groups, but the saved state has {len(state['param_groups'])}")
-    for group, saved in zip(zero.param_groups, state["param_groups"], strict=True):
+    for group, local_group, saved in zip(zero.param_groups, zero.optim.param_groups, state["param_groups"], strict=True):
         group.update(saved)
-    zero._sync_param_groups(zero.param_groups, zero.optim.param_groups)
-    place, held = zero._param_to_index, state["state"][SCATTERED]
+        local_group.update({key: value for key, value in group.items() if key != "params"})
+    place, held = _index_parameters(zero), state["state"][SCATTERED]
     known = [(i, place[param]) for i, param in enumerate(parameters(zero.optim))]
     local: dict[str, Any] = zero.optim.state_dict() | {"state": {i: held[number] for i, number in known if number in held}}
     return local

@@ -13,7 +13,10 @@ import weakref
 from datetime import timedelta
 from typing import Any
 
+import torch
 import torch.distributed as dist
+
+from keepstep.patches.pytorch import TIMEOUTS
 
 NEVER = timedelta(days=7)  # in milliseconds, it still fits into 32 bits
 TRAINERS = ("transformers.", "deepspeed.")  # they pass their own copy of PyTorch's default; Lightning passes the original
@@ -26,22 +29,26 @@ def _defaults() -> tuple[timedelta | None, ...]:
 
 def note_timeout(group: Any, timeout: timedelta | None) -> None:
     """Remember whether the user has chosen the timeout. Call it while the group is created."""
+    if not isinstance(group, dist.ProcessGroup):  # this rank is not a member
+        return
     callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
     of_trainer = timeout == dist.constants.default_pg_timeout and any(name.startswith(TRAINERS) for name in callers)
     if not of_trainer and not any(timeout is default for default in _defaults()):
         _chosen.add(group)
 
 
-def lift_timeouts() -> None:
+def lift_timeouts(device: torch.device) -> None:
     """Replace the default timeout of all present and future groups."""
     c10d: Any = dist.distributed_c10d
-    c10d._get_default_timeout = lambda backend: NEVER
+    TIMEOUTS.check(distributed_c10d=c10d)
+    TIMEOUTS.replace(c10d, default_pg_timeout=NEVER, default_pg_nccl_timeout=NEVER)
     # NCCL's monitor aborts a rank whose watchdog is blocked for 8 minutes. A CUDA call that waits for a collective can block it.
     if "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC" not in os.environ:
         os.environ.setdefault("TORCH_NCCL_ENABLE_MONITORING", "0")
     for group, (_, store) in c10d._world.pg_map.items():
-        for backend in () if group in _chosen else map(group._get_backend, group._device_types):
-            with contextlib.suppress(AttributeError, RuntimeError):  # a backend from another package may have no timeout
+        for kind in () if group in _chosen else {"cpu", device.type}:
+            with contextlib.suppress(AttributeError, RuntimeError):  # it may have no backend there, or one without a timeout
+                backend = group._get_backend(torch.device(kind))
                 if backend.options._timeout in _defaults():  # the hook does not see groups that were split off another
                     backend._set_default_timeout(NEVER)
                     store.set_timeout(NEVER)  # the first collective waits there for rank 0

@@ -3,7 +3,8 @@
 DDP waits for its all-reduces in a callback that autograd runs after the last gradient. We queue one callback before it and one after it.
 The time between them is the communication that computing did not hide. Under ``no_sync``, nothing runs between them.
 
-FSDP waits around each module. We time the functions in which it does, so its copies into and out of the collectives' buffers count too.
+fully_shard waits around each module. We time the functions in which it does, so its copies into and out of the collectives' buffers count
+too. Under FullyShardedDataParallel, we time each wait for a collective on CPUs, and for another stream on GPUs.
 """
 
 from __future__ import annotations
@@ -11,34 +12,27 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections import deque
+from functools import partial
 from time import perf_counter
 from typing import Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from keepstep.frameworks.patching import patched
-from keepstep.frameworks.pytorch.unsharded import is_sharded_over_all
+from keepstep.frameworks.pytorch.unsharded import fsdp_groups, is_sharded_over_all
 from keepstep.frameworks.pytorch.wrapping import ddp_modules
+from keepstep.patches.pytorch import DATA_TIMING, DDP_TIMING, FSDP_TIMING
 from keepstep.rank.stopwatch import COMMUNICATION, DATA_WAIT, STOPWATCH
 
-# (module, class, method). ``__iter__`` starts the worker processes, by default in each epoch.
-LOADING = (
-    ("torch.utils.data.dataloader", "_BaseDataLoaderIter", "__next__"),
-    ("torch.utils.data.dataloader", "DataLoader", "__iter__"),
-    ("torchdata.stateful_dataloader", "StatefulDataLoader", "__iter__"),
-)
-# (module below torch.distributed.fsdp, class or "", functions). On CPUs, the call that starts a collective blocks. On accelerators,
-# it runs on another stream, and we time the calls that make the current stream wait for that.
-_GROUP = "_fully_shard._fsdp_param_group", "FSDPParamGroup"
-FSDP_ON_HOST = ((*_GROUP, "unshard wait_for_unshard post_backward"), ("_runtime_utils", "", "_unshard _reduce_grad _reduce_grad_no_shard"))
-FSDP_ON_DEVICE = (
-    (*_GROUP, "wait_for_unshard post_backward finalize_backward"),
-    ("fully_sharded_data_parallel", "", "_pre_forward_unshard"),
-    ("_runtime_utils", "", "_pre_backward_hook _post_backward_final_callback"),
-)
+# Methods of fully_shard's groups. On CPUs, the call that starts a collective blocks. On accelerators, it runs on another stream, and we
+# time the calls that make the current stream wait for that.
+FSDP_ON_HOST = ("unshard", "wait_for_unshard", "post_backward")
+FSDP_ON_DEVICE = ("wait_for_unshard", "post_backward", "finalize_backward")
 MAX_PENDING = 4096  # waits that the GPU has not reached yet
-_after_backward = torch.autograd.Variable._execution_engine.queue_callback
+
+
+def _after_backward(callback: Any) -> None:
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
 class HostTimer:
@@ -90,40 +84,64 @@ class Timing:
 
     def __init__(self, device: torch.device) -> None:
         self._timer = HostTimer() if device.type == "cpu" else DeviceTimer(device)
-        self._fsdp = FSDP_ON_HOST if device.type == "cpu" else FSDP_ON_DEVICE
+        self._is_on_host = device.type == "cpu"
         self._hooks = contextlib.ExitStack()
 
     def watch(self, parts: dict[str, Any]) -> None:
         """Measure all data loaders, and the DDP and FSDP modules among ``parts``. This replaces earlier hooks."""
         self.close()
-        for module, name, method in LOADING:
-            kind = getattr(sys.modules.get(module), name, None)
-            self._wrap(kind, method, lambda function: STOPWATCH.timed(DATA_WAIT, function))
-        modules = [ddp for ddp in ddp_modules(parts).values() if ddp.process_group.size() > 1]
-        if modules:  # a model with buffers, such as batch norm, also waits for other ranks before its forward pass
-            self._wrap(DistributedDataParallel, "_sync_buffers", self._timed)
-        if is_sharded_over_all(parts) and torch.distributed.get_world_size() > 1:
-            self._watch_fsdp()
+        DATA_TIMING.attempt(self._watch_loaders)
+        if modules := [ddp for ddp in ddp_modules(parts).values() if ddp.process_group.size() > 1]:
+            DDP_TIMING.attempt(self._watch_ddp, modules)
+        FSDP_TIMING.attempt(self._watch_fsdp, parts)
+
+    def close(self) -> None:
+        self._hooks.close()
+
+    def _watch_loaders(self) -> None:
+        module, timed = torch.utils.data.dataloader, partial(STOPWATCH.timed, DATA_WAIT)
+        DATA_TIMING.check(dataloader=module)
+        self._hooks.push(DATA_TIMING.decorate(module._BaseDataLoaderIter, __next__=timed))
+        stateful = getattr(sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", None)
+        for kind in filter(None, (module.DataLoader, stateful)):
+            self._hooks.push(DATA_TIMING.decorate(kind, __iter__=timed))  # it starts the workers, by default in each epoch
+
+    def _watch_ddp(self, modules: list[DistributedDataParallel]) -> None:
+        DDP_TIMING.check(torch=torch)
+        # A model with buffers, such as batch norm, also waits for other ranks before its forward pass.
+        self._hooks.push(DDP_TIMING.decorate(DistributedDataParallel, _sync_buffers=self._timed))
         for ddp in modules:
             trainable = [param for param in ddp.parameters() if param.requires_grad and param.is_leaf]
             # One hook is enough, unless a pass may leave its parameter out.
             for param in trainable[:1] + (trainable[-1:] if ddp.find_unused_parameters or ddp.static_graph else []):
                 self._hooks.enter_context(param.register_post_accumulate_grad_hook(self._on_gradient))
 
-    def close(self) -> None:
-        self._hooks.close()
+    def _watch_fsdp(self, parts: dict[str, Any]) -> None:
+        if not is_sharded_over_all(parts) or torch.distributed.get_world_size() == 1:
+            return
+        modules = (module for part in parts.values() if isinstance(part, torch.nn.Module) for module in part.modules())
+        if group := next(fsdp_groups(modules), None):
+            FSDP_TIMING.check(FSDPParamGroup=group)
+            methods = FSDP_ON_HOST if self._is_on_host else FSDP_ON_DEVICE
+            self._hooks.push(FSDP_TIMING.decorate(type(group), **dict.fromkeys(methods, self._timed)))
+            return
+        FSDP_TIMING.check(torch=torch)
+        if self._is_on_host:
+            self._hooks.push(FSDP_TIMING.decorate(torch.distributed.Work, wait=self._time_host_wait))
+        else:
+            self._hooks.push(FSDP_TIMING.decorate(torch.cuda.Stream, wait_stream=self._time_stream_wait))
 
-    def _wrap(self, kind: Any, method: str, wrap: Any) -> None:
-        self._hooks.enter_context(patched(kind, method, wrap))
+    def _time_host_wait(self, wait: Any) -> Any:
+        return torch.compiler.disable(STOPWATCH.timed(COMMUNICATION, wait))
 
-    def _watch_fsdp(self) -> None:
-        places = []
-        for path, kind, names in self._fsdp:
-            module = sys.modules.get(f"torch.distributed.fsdp.{path}")
-            places += [(getattr(module, kind, None) if kind else module, name) for name in names.split()]
-        if all(hasattr(*place) for place in places):  # in another version of torch, a part of the waits would pass for all
-            for owner, name in places:
-                self._wrap(owner, name, self._timed)
+    def _time_stream_wait(self, wait: Any) -> Any:
+        timed = self._timed(wait)
+
+        def call(waiter: Any, stream: Any) -> Any:
+            is_computing = waiter == torch.cuda.current_stream(waiter.device)
+            return timed(waiter, stream) if is_computing else wait(waiter, stream)
+
+        return torch.compiler.disable(call)
 
     def _timed(self, function: Any) -> Any:
         def call(*args: Any, **options: Any) -> Any:

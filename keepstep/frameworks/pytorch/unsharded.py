@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.nn import Module
 
-from keepstep.frameworks.internals import require
+from keepstep.patches.pytorch import FULLY_SHARD
 
 _read: WeakSet[Any] = WeakSet()  # modules of fully_shard whose state a snapshot reads
 
@@ -19,7 +19,20 @@ def reshard_at_each_step(model: Any) -> None:
     """Call it for each model that a snapshot may read.
 
     Reading frees the weights that an evaluation has left gathered. If only some ranks took that snapshot, only they would gather again."""
+    check_fully_shard(model)
     _read.update(module for module in model.modules() if isinstance(module, FSDPModule))
+
+
+def check_fully_shard(model: Any) -> None:
+    """Raise PatchMismatch if the model uses a version of fully_shard that we cannot read."""
+    modules = [module for module in model.modules() if isinstance(module, FSDPModule)]
+    for module in modules:
+        FULLY_SHARD.check(FSDPModule=module)
+        if not hasattr(state := module._get_fsdp_state(), "_fsdp_param_groups"):
+            FULLY_SHARD.check(FSDPState=state)
+    for group in fsdp_groups(modules):
+        FULLY_SHARD.check(FSDPParamGroup=group)
+        FULLY_SHARD.check(FSDPParam=group.fsdp_params[0])
 
 
 def reshard() -> None:
@@ -53,7 +66,6 @@ def unreduced(modules: Sequence[Any]) -> Iterator[Any]:
         if flat.grad is not None and (flat.grad.shape, flat.grad.dtype) != (shard.shape, shard.dtype):
             yield from flat._params or [flat]
     for group in fsdp_groups(modules):
-        require("torch", FSDPParamGroup=group, FSDPParam=group.fsdp_params[0])
         for param in group.fsdp_params:
             whole = param._unsharded_param.grad if hasattr(param, "_unsharded_param") else None
             if any(each is not None for each in (whole, param.unsharded_accumulated_grad, group._partial_reduce_output)):

@@ -12,33 +12,38 @@ import torch
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-from keepstep.frameworks.patching import patched, preceded
+from keepstep.frameworks.patching import preceded
 from keepstep.frameworks.pytorch.flat import is_flattened
 from keepstep.frameworks.registry import Gate
+from keepstep.patches.deepspeed import ENGINE_UPDATES
+from keepstep.patches.pytorch import BACKGROUND_COPIES
 
 
-@contextlib.contextmanager
-def announced(gate: Gate) -> Iterator[None]:
+def announce_updates(gate: Gate) -> contextlib.ExitStack | None:
     """See ``Updates.announce``."""
+    with contextlib.ExitStack() as hooks:
+        BACKGROUND_COPIES.attempt(lambda: [hooks.enter_context(hook) for hook in _install_hooks(gate)])
+        return hooks.pop_all() if BACKGROUND_COPIES.is_on else None
+
+
+def _install_hooks(gate: Gate) -> Iterator[Any]:
+    """Install the hooks one by one, and yield a context that removes each."""
+    BACKGROUND_COPIES.check(torch=torch)
     before_change = torch.compiler.disable(gate.before_change)
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(register_optimizer_step_pre_hook(_update_hook(before_change)))
-        stack.enter_context(patched(torch.nn.Module, "load_state_dict", partial(preceded, before_change)))
-        engine = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)  # it changes some moments before its optimizer's step
-        stack.enter_context(patched(engine, "_take_model_step", partial(preceded, before_change)))
-        before_data = torch.compiler.disable(partial(_before_data, gate))  # version counters miss writes through these aliases
-        stack.enter_context(_Property("data", before_data).installed())
-        for name in ("numpy", "__dlpack__"):
-            stack.enter_context(_Method(name, torch.compiler.disable(partial(_before_use, gate))).installed())
-        stack.enter_context(patched(DTensor, "to_local", partial(_unwrapping, gate)))
-        for graph in filter(None, (torch.cuda.CUDAGraph, getattr(torch.accelerator, "Graph", None))):
-            stack.enter_context(patched(graph, "replay", partial(preceded, before_change)))  # it may hold an update, and runs no hook
-            stack.enter_context(patched(graph, "capture_begin", partial(preceded, gate.before_capture)))
-        for name in ("resize_", "_share_fd_cpu_", "_share_filename_cpu_"):
-            stack.enter_context(patched(torch.UntypedStorage, name, partial(_freeing, gate)))
-        for name in ("resize_", "resize_as_"):
-            stack.enter_context(patched(torch.Tensor, name, partial(_freeing, gate)))
-        yield
+    changing, freeing = partial(preceded, before_change), partial(_freeing, gate)
+    yield register_optimizer_step_pre_hook(_update_hook(before_change))
+    yield BACKGROUND_COPIES.decorate(torch.nn.Module, load_state_dict=changing)
+    if engine := getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None):
+        ENGINE_UPDATES.check(DeepSpeedEngine=engine)
+        yield ENGINE_UPDATES.decorate(engine, _take_model_step=changing)  # it changes some moments before its optimizer's step
+    # Version counters miss writes through these aliases.
+    aliases = {name: _Method(name, torch.compiler.disable(partial(_before_use, gate))) for name in ("numpy", "__dlpack__")}
+    yield BACKGROUND_COPIES.replace(torch.Tensor, data=_Property("data", torch.compiler.disable(partial(_before_data, gate))), **aliases)
+    yield BACKGROUND_COPIES.decorate(DTensor, to_local=partial(_unwrapping, gate))
+    for graph in filter(None, (torch.cuda.CUDAGraph, getattr(torch.accelerator, "Graph", None))):  # it may hold an update, and runs no hook
+        yield BACKGROUND_COPIES.decorate(graph, replay=changing, capture_begin=partial(preceded, gate.before_capture))
+    yield BACKGROUND_COPIES.decorate(torch.UntypedStorage, resize_=freeing, _share_fd_cpu_=freeing, _share_filename_cpu_=freeing)
+    yield BACKGROUND_COPIES.decorate(torch.Tensor, resize_=freeing, resize_as_=freeing)
 
 
 def _update_hook(before_change: Callable[[], None]) -> Any:
@@ -71,6 +76,10 @@ def _update_hook(before_change: Callable[[], None]) -> Any:
 
 @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
 def _needs_one_graph() -> bool:
+    return BACKGROUND_COPIES.attempt(_is_fullgraph) is not False
+
+
+def _is_fullgraph() -> bool:
     from torch._dynamo.symbolic_convert import InstructionTranslator
 
     return bool(InstructionTranslator.current_tx().one_graph)
@@ -95,15 +104,6 @@ class _Method:
 
     def __hash__(self) -> int:
         return hash(self._original)
-
-    @contextlib.contextmanager
-    def installed(self) -> Iterator[None]:
-        setattr(torch.Tensor, self._name, self)
-        try:
-            yield
-        finally:
-            if vars(torch.Tensor).get(self._name) is self:
-                setattr(torch.Tensor, self._name, self._original)
 
 
 class _Property(_Method):

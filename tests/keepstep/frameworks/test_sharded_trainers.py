@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from keepstep.frameworks.internals import require
-from keepstep.snapshot.tree import StateError
 from tests.keepstep.frameworks.sharded_runs import ShardedRuns
 from tests.keepstep.warm import Warm
 
@@ -20,8 +17,3 @@ from tests.keepstep.warm import Warm
 )
 def test_exact_resume_and_export(warm_trainers: Warm, shm: Path, tmp_path: Path, options: str, kills: dict[int, int]) -> None:
     ShardedRuns(warm_trainers, shm, tmp_path, "train_sharded_trainers.py").assert_exact(options, kills)
-
-
-def test_a_version_without_a_private_name_is_refused() -> None:
-    with pytest.raises(StateError, match=r"has no BF16_Optimizer.bf16_groups, .* Install deepspeed==0.20.\*"):
-        require("deepspeed", BF16_Optimizer=SimpleNamespace(optimizer=None))

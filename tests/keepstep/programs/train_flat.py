@@ -44,7 +44,8 @@ def with_deepspeed(net, **parts):
         evaluate(engine)
         run.step(loss=loss)
     print("\nrate=", engine.get_lr()[0], "\nskipped=", engine.skipped_steps)
-    report(net, engine.global_steps, engine.global_samples, engine.skipped_steps, "fp16" in options and engine._get_optimizer_loss_scale())
+    scale = "fp16" in options and getattr(optimizer, "loss_scale_config", optimizer).cur_scale
+    report(net, engine.global_steps, engine.global_samples, engine.skipped_steps, scale)
     return engine
 
 

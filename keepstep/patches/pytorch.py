@@ -1,0 +1,169 @@
+"""The patches for PyTorch. Those for the position of its data loaders are in ``data``."""
+
+from keepstep.patches.patch import Patch
+
+# -- in each script that imports torch
+
+GROUP_GUARD = Patch(
+    "torch.group_guard",
+    "keep other users from connecting to process groups",
+    {"distributed": "distributed_c10d._new_process_group_helper(group_size, group_rank, backend, store)"},
+)
+STEP_COUNTING = Patch("torch.step_counting", "count optimizer steps", {"torch": "compiler.disable compiler.is_compiling"})
+MISSING_GPUS = Patch(
+    "torch.missing_gpus",
+    "stop a script that falls back to the CPU because its GPUs are missing",
+    {"torch": "_C cuda._is_compiled", "torch/cuda/__init__.py": "_cuda_getDeviceCount"},
+    optional=True,
+)
+FLIGHT_RECORDER = Patch(
+    "torch.flight_recorder",
+    "find the collective in which a GPU waits",
+    {"torch": "_C._distributed_c10d", "some builds": "_dump_nccl_trace_json _dump_fr_trace_json"},
+    optional=True,
+)
+PRELOADING = Patch(
+    "torch.preloading",
+    "import torch before it forks ranks",
+    {"torch/__init__.py": "_dynamo _inductor", "torch/cuda/__init__.py": "_is_in_bad_fork"},
+)
+
+# -- joining
+
+DEFAULT_STORE = Patch("torch.default_store", "join the script's own process group", {"distributed": "distributed_c10d._world.pg_map"})
+CPU_COLLECTIVES = Patch("torch.cpu_collectives", "let a group of GPUs take CPU tensors", {"ProcessGroup": "_get_backend _register_backend"})
+TIMEOUTS = Patch(
+    "torch.timeouts",
+    "replace PyTorch's default timeouts with the job's limits",
+    {
+        "distributed_c10d": "default_pg_timeout default_pg_nccl_timeout _world.pg_map ProcessGroup._get_backend",
+        "torch/_C/_distributed_c10d.pyi": "_timeout _set_default_timeout",
+    },
+    optional=True,
+)
+
+# -- snapshots
+
+TENSORS = Patch(
+    "torch.tensors",
+    "copy tensors and notice their changes",
+    {
+        "torch": "_foreach_copy_ Tensor._base Tensor._version",
+        "distributed": "tensor.DTensor._local_tensor _functional_collectives.AsyncCollectiveTensor",
+    },
+)
+MODULES = Patch(
+    "torch.modules",
+    "tell a module's weights from its other attributes",
+    {
+        "Module": "_parameters _buffers _non_persistent_buffers_set _modules",
+        "torch/nn/modules/module.py": "_compiled_call_impl _extra_state",
+        "torch/nn/functional.py": "_C._nn",
+        "torch/_dynamo/eval_frame.py": "_orig_mod",
+    },
+)
+SKIPPED_UPDATES = Patch(
+    "torch.skipped_updates",
+    "see that a gradient scaler has skipped an update",
+    {"GradScaler": "_per_optimizer_states", "torch/amp/grad_scaler.py": "optimizer.found_inf"},
+)
+SCHEDULERS = Patch(
+    "torch.schedulers", "apply changed settings to a restored schedule", {"torch/optim/lr_scheduler.py": "_last_lr _step_count _schedulers"}
+)
+UNSAVED_LOADERS = Patch(
+    "torch.unsaved_loaders",
+    "warn about a data loader whose position is not saved",
+    {"torch/utils/data/dataloader.py": "_BaseDataLoaderIter _index_sampler _dataset _num_yielded"},
+)
+FSDP = Patch(
+    "torch.fsdp",
+    "save FullyShardedDataParallel without a collective",
+    {
+        "FullyShardedDataParallel": "_handle",
+        "FlatParamHandle": "flat_param uses_sharded_strategy reshard post_reshard",
+        "FlatParameter": "_param_infos _shapes _contiguities _shard_param_infos _shared_param_infos _fsdp_flattened _params",
+        "torch/distributed/fsdp/_flat_param.py": "_local_shard",
+        "torch/distributed/fsdp/_init_utils.py": "_inter_node_pg",
+        "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper.py": "_checkpoint_wrapped_module",
+    },
+)
+FULLY_SHARD = Patch(
+    "torch.fully_shard",
+    "find the gradients that fully_shard has not reduced",
+    {
+        "FSDPModule": "_get_fsdp_state",
+        "FSDPState": "_fsdp_param_group",  # unless it has several groups
+        "FSDPParamGroup": "fsdp_params _partial_reduce_output",
+        "FSDPParam": "sharded_param unsharded_accumulated_grad",
+        "torch/distributed/fsdp/_fully_shard/_fsdp_state.py": "_fsdp_param_groups",
+        "torch/distributed/fsdp/_fully_shard/_fsdp_param.py": "_unsharded_param",
+    },
+)
+BACKGROUND_COPIES = Patch(
+    "torch.background_copies",
+    "copy snapshots while training goes on",
+    {
+        "torch": "_C.DisableTorchFunction Tensor._cdata UntypedStorage._share_fd_cpu_ UntypedStorage._share_filename_cpu_",
+        "torch/_C/__init__.pyi": "_storage_Use_Count",
+        "torch/_dynamo/symbolic_convert.py": "current_tx one_graph",
+    },
+    optional=True,
+)
+DIRECT_RESTORE = Patch(
+    "torch.direct_restore",
+    "restore weights without a second copy in memory",
+    {"Module": "_load_from_state_dict _load_state_dict_pre_hooks _load_state_dict_post_hooks"},
+    optional=True,
+)
+
+# -- imported checkpoints
+
+TORCHSCRIPT_GUARD = Patch("torch.torchscript_guard", "keep an imported checkpoint from running TorchScript", {"jit": "load"})
+WORKER_PICKLES = Patch(
+    "multiprocessing.worker_pickles", "let loader workers send samples while an imported checkpoint loads", {"ForkingPickler": "loads"}
+)
+LOADER_GUARD = Patch(
+    "torchdata.pickle_guard",
+    "keep an imported checkpoint from running code in a loader",
+    {
+        "module": "try_to_deserialize",
+        "StatefulDataLoader": "_get_iterator load_state_dict",
+        "nodes": "Loader.load_state_dict LoaderIterator.reset(initial_state)",
+    },
+)
+
+# -- measuring
+
+DATA_TIMING = Patch(
+    "torch.data_timing",
+    "measure the wait for a data loader, or take its batches as signs of progress",
+    {"dataloader": "_BaseDataLoaderIter.__next__ DataLoader.__iter__"},
+    optional=True,
+)
+DDP_TIMING = Patch(
+    "torch.ddp_timing",
+    "measure how long DDP waits for other ranks",
+    {"torch": "autograd.Variable._execution_engine.queue_callback nn.parallel.DistributedDataParallel._sync_buffers"},
+    optional=True,
+)
+FSDP_TIMING = Patch(
+    "torch.fsdp_timing",
+    "measure how long FSDP waits for other ranks",
+    {
+        "FSDPParamGroup": "unshard wait_for_unshard post_backward finalize_backward",
+        "torch": "distributed.Work.wait cuda.Stream.wait_stream",
+    },
+    optional=True,
+)
+BATCH_SIZES = Patch(
+    "torch.batch_sizes",
+    "measure the batch size in a study",
+    {"dataloader": "_BaseDataLoaderIter.__next__ DataLoader._index_sampler"},
+    optional=True,
+)
+PROFILER = Patch(
+    "torch.profiler",
+    "keep its trace apart from the script's profiler",
+    {"torch": "profiler.profile.prepare_trace autograd.profiler._is_profiler_enabled"},
+)
+FP32_STUDY = Patch("torch.fp32_study", "turn off autocast in a precision study", {"torch": "autocast.__enter__"})
