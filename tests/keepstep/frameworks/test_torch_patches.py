@@ -28,7 +28,7 @@ for patch in list_patches():
 def test_patches_that_do_not_fit_only_warn(shm: Path, tmp_path: Path) -> None:
     """Some of them fail in the launcher, which cannot leave a note."""
     names = {patch.name for patch in vars(pytorch).values() if isinstance(patch, Patch) and patch.optional}
-    names |= {pytorch.GROUP_GUARD.name, pytorch.STEP_COUNTING.name}
+    names.add(pytorch.STEP_COUNTING.name)
     (site := tmp_path / "site").mkdir()
     (site / "sitecustomize.py").write_text(BREAK.format(names=names))
     trial = json.dumps({"last_step": 3, "seed": 0, "fp32": False})
@@ -41,6 +41,23 @@ def test_patches_that_do_not_fit_only_warn(shm: Path, tmp_path: Path) -> None:
 def test_all_optional_patches_can_be_turned_off(warm: Warm, shm: Path) -> None:
     broken_and_uninterrupted(warm, shm, 2, 6, "train_patched.py STEPS", {3: 3}, KEEPSTEP_OPTIONAL_PATCHES="0", KEEPSTEP_BACKGROUND_MB="0")
     assert not note_texts(shm, "UntestedVersion")
+
+
+OTHER_SIGNATURE = """
+import importlib
+import torch.distributed.distributed_c10d as c10d
+from keepstep.frameworks.pytorch import group
+create = c10d._new_process_group_helper.__wrapped__
+c10d._new_process_group_helper = lambda *args, **options: create(*args, **options)
+importlib.reload(group)
+c10d.init_process_group("gloo")
+"""
+
+
+def test_a_lost_guard_is_reported(warm: Warm, shm: Path, tmp_path: Path) -> None:
+    (script := tmp_path / "other.py").write_text(OTHER_SIGNATURE)
+    warm.run(shm, 1, str(script), [0])
+    assert "cannot keep other users from connecting" in note_texts(shm, "UntestedVersion")
 
 
 JOIN_TWICE = """
