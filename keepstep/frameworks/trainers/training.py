@@ -18,6 +18,7 @@ from typing import Any
 import torch
 
 from keepstep.frameworks.attributes.tracking import Attributes, by_class
+from keepstep.frameworks.pytorch.adapter import check_torch
 from keepstep.frameworks.pytorch.wrapping import ddp_modules
 from keepstep.frameworks.trainers.replay import DataPosition, warn_lost
 from keepstep.patches.patch import Patch
@@ -59,6 +60,7 @@ class Unsupported(StateError):
 
 def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
     """Raise Unsupported if the trainer's ``world_size`` is not the job's, or if a value in ``unsupported`` is true."""
+    check_torch()
     ranks = read_environment().place.world_size
     if world_size != ranks:
         raise Unsupported(f"The job has {ranks} ranks, but the trainer uses {world_size}", remedy)
