@@ -67,6 +67,7 @@ class Reason(StrEnum):
     USER_ERROR = "UserError"  # the script failed more often than its budget allows
     INCOMPLETE = "Incomplete"  # all ranks exited with code 0 before the job met its `success` condition
     NON_FINITE = "NonFinite"  # metrics stayed NaN or infinite
+    INTERNAL_ERROR = "InternalError"  # KeepStep's own code crashed. The incident has the traceback
     PROTECTION_TOO_LOW = "ProtectionTooLow"  # the job would train with less than `restart.min_protection`
     NO_PROGRESS = "NoProgress"  # the same failure repeats and no new step is reached
     BUDGET_SPENT = "BudgetSpent"  # too many failures of one class within the time window

@@ -19,7 +19,7 @@ import signal
 import socket
 import sys
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
 
@@ -37,6 +37,7 @@ from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
     CheckRestore,
+    Crashed,
     Exited,
     Forked,
     Kill,
@@ -54,6 +55,9 @@ from keepstep.protocol.messages import (
     decode,
     encode,
 )
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.rank.crashes import is_crash
+from keepstep.rank.errors import describe_crash, report_crash, write_error
 from keepstep.rank.program import parse_python
 
 START_SCRIPT = str(Path(__file__).with_name("start.py"))
@@ -337,6 +341,38 @@ def run_launcher(link_fd: int, config_file: Path, careful: bool = False) -> None
     link.set_inheritable(False)
     launcher = Launcher(link)
     config = _read_config(config_file, launcher)
+    parent = os.getpid()
+    try:
+        ready = _warm_up(launcher, config, config_file, careful)
+        launcher.report(ready)
+        child = launcher.serve()
+    except (OSError, MemoryError):  # the node is to blame, and the agent starts another launcher
+        raise
+    except Exception as error:
+        _leave_error(config, error, is_internal=True)
+        launcher.report(Crashed())
+        raise
+    if child is None:
+        os._exit(0)  # skip the slow teardown of an interpreter with a framework
+    # Only a forked child gets here. The parent's loop is off its stack.
+    link.close()
+    die_with_parent(parent)
+    try:
+        _run_child(child, config, ready.cold)
+    except Exception as error:  # those of the script never get here
+        if isinstance(child.task, OpenStore):
+            _leave_error(config, error, is_crash(error))
+        elif not isinstance(child.task, CheckRestore):
+            report_crash(error)
+        raise
+
+
+def _leave_error(config: LauncherConfig, error: Exception, is_internal: bool) -> None:
+    with contextlib.suppress(OSError):
+        write_error(NodeFiles(Path(config.shm)).launcher_error(), replace(describe_crash(error), is_internal=is_internal))
+
+
+def _warm_up(launcher: Launcher, config: LauncherConfig, config_file: Path, careful: bool) -> Ready:
     adopt_orphans()
     reset_signals()
     gc.disable()  # garbage collection would add a fifth to the import time
@@ -344,20 +380,12 @@ def run_launcher(link_fd: int, config_file: Path, careful: bool = False) -> None
     try:
         ready = _prepare(config, careful)
     except UnsafeImport:
-        _start_over(link, config_file, environment)
+        _start_over(launcher.link, config_file, environment)
     sys.stdout.flush()  # keep the imports' output out of the ranks' logs
     gc.collect()
     gc.freeze()  # keep the collector from writing to pages that forks share
     gc.enable()
-    launcher.report(ready)
-    parent = os.getpid()
-    child = launcher.serve()
-    if child is None:
-        os._exit(0)  # skip the slow teardown of an interpreter with a framework
-    # Only a forked child gets here. The parent's loop is off its stack.
-    link.close()
-    die_with_parent(parent)
-    _run_child(child, config, ready.cold)
+    return ready
 
 
 def _prepare(config: LauncherConfig, careful: bool) -> Ready:

@@ -94,6 +94,11 @@ class Ready(Report):
 
 
 @dataclass(frozen=True)
+class Crashed(Report):
+    """The launcher's own code has failed, and it exits. The error is in shared memory."""
+
+
+@dataclass(frozen=True)
 class Forked(Report):
     rank: int
     generation: int
@@ -113,7 +118,7 @@ class Exited(Report):
 @dataclass(frozen=True)
 class StoreOpened(Report):
     generation: int
-    port: int  # 0: the store exited before it listened
+    port: int  # 0: the store exited before it listened; its error may be in shared memory
 
 
 @dataclass(frozen=True)

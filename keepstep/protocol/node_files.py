@@ -71,6 +71,10 @@ class NodeFiles:
     def launcher_output(self) -> Path:
         return self.shm / "launcher.err"
 
+    def launcher_error(self) -> Path:
+        """The exception that ended the launcher or a rendezvous store."""
+        return self.shm / "launcher-error.json"
+
     def restore_result(self) -> Path:
         return self.shm / "trial.json"
 

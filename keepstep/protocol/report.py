@@ -57,3 +57,9 @@ class ErrorReport:
     traceback: str  # the last 16 KiB
     place: Identifier  # "file.py:12 in function": the innermost frame of the user's code
     raised_by_keepstep: bool = False  # raised by KeepStep before the user's script started
+    is_internal: bool = False  # KeepStep's own code has crashed, and ``place`` is there
+
+    @property
+    def summary(self) -> str:
+        first_line = next(iter(self.message.strip().splitlines()), "")
+        return f"{self.type}: {first_line[:300]} ({self.place})"

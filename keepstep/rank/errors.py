@@ -18,9 +18,12 @@ from keepstep.accelerators.presence import GpusMissing, node_problem
 from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_whole
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
+from keepstep.rank.crashes import is_crash
 from keepstep.rank.mask import Mask
 
 TRACEBACK_BYTES = 16_384
+MESSAGE_CHARACTERS = 4096
+CHILD_FAILED = ("CalledProcessError", "ChildFailedError")  # these only repeat that a subprocess has failed
 
 
 def write_error(path: Path, report_error: ErrorReport) -> None:
@@ -45,7 +48,10 @@ def report_error(error: BaseException, facts: str, environment: Mapping[str, str
             return
         # Frameworks have many words for a missing GPU, and most sound like the user's mistake.
         if status.first_step_at is None and not isinstance(error, GpusMissing) and (problem := node_problem()):
-            report = replace(report, message=f"{problem}\n{report.message}")
+            report = replace(report, message=f"{problem}\n{report.message}", is_internal=False)
+        earlier = read_error(files.error(known["rank"]))
+        if earlier is not None and earlier.is_internal and report.type.endswith(CHILD_FAILED):
+            report = earlier
         write_error(files.error(known["rank"]), report)
         board.failed()
 
@@ -71,15 +77,32 @@ def describe(error: BaseException, cwd: str, mask: Mask) -> ErrorReport:
         message = "(no message: __str__ raised an error)"
     kind = type(error)
     name = kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
-    return ErrorReport(name, mask.text(message)[:4096], mask.text(text)[-TRACEBACK_BYTES:], _place(error, cwd))
+    is_internal = is_crash(error)
+    place = _place(error, None if is_internal else cwd)
+    return ErrorReport(name, mask.text(message)[:MESSAGE_CHARACTERS], mask.text(text)[-TRACEBACK_BYTES:], place, is_internal=is_internal)
 
 
-def _place(error: BaseException, cwd: str) -> str:
+def describe_crash(error: BaseException) -> ErrorReport:
+    """Describe an exception of KeepStep's own code where secrets are unknown. The agent masks only whole ones, so no message is cut."""
+    name = type(error).__name__
+    message = str(error) if len(str(error)) <= MESSAGE_CHARACTERS else "(its message is too long)"
+    frames = "".join(traceback.format_tb(error.__traceback__))[MESSAGE_CHARACTERS - TRACEBACK_BYTES :]
+    text = f"Traceback (most recent call last):\n{frames}{name}: {message}\n"
+    return ErrorReport(name, message, text, _place(error, None), is_internal=not isinstance(error, OSError | MemoryError))
+
+
+def report_crash(error: BaseException) -> None:
+    """Leave a crash of any process of this rank for the agent. It counts only if the rank fails."""
+    with contextlib.suppress(KeyError, OSError):  # outside of a job, or its files are gone
+        write_error(NodeFiles(Path(os.environ["KEEPSTEP_SHM"])).error(int(os.environ["KEEPSTEP_RANK"])), describe_crash(error))
+
+
+def _place(error: BaseException, cwd: str | None) -> str:
     """Return the innermost frame of the user's code, or else the innermost frame."""
     if isinstance(error, SyntaxError) and error.filename:
         return f"{os.path.basename(error.filename)}:{error.lineno}"
     frames = traceback.extract_tb(error.__traceback__)
-    own = [f for f in frames if os.path.join(cwd, f.filename).startswith(cwd) and "site-packages" not in f.filename]
+    own = [f for f in frames if cwd and os.path.join(cwd, f.filename).startswith(cwd) and "site-packages" not in f.filename]
     if not frames:
         return "before the first line"
     frame = (own or frames)[-1]

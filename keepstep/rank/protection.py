@@ -91,13 +91,16 @@ def withdraw_protection(environment: RankConfig) -> bool:
 
 
 def require_protection(report: ProtectionReport) -> None:
-    """Raise ProtectionTooLow if the job demands more than ``report``, which applies unless the rank has restored or stepped down."""
+    """Apply ``report`` to a training that has neither restored nor stepped down. Raises ProtectionTooLow."""
     environment = read_environment()
-    if environment.shm is None or not report.level.is_below(environment.min_protection):
+    if environment.shm is None:
         return
     files, rank = NodeFiles(environment.shm), environment.place.rank
-    with contextlib.closing(StatusPage.open(files.status_page(rank))) as board:
+    with contextlib.suppress(OSError, ValueError), contextlib.closing(StatusPage.open(files.status_page(rank))) as board:
         status = board.read()
-    has_snapshots = _is_reporting(status) and status.restored_at is not None
-    if not has_snapshots and not files.protection(rank).exists():
-        publish_protection(environment, report)
+        if files.protection(rank).exists() or (_is_reporting(status) and status.restored_at):
+            return
+        if status.phase is RankPhase.DONE:  # the job's level is still that of an earlier program
+            board.detach()
+        if status.phase is RankPhase.DONE or report.level.is_below(environment.min_protection):
+            publish_protection(environment, report)

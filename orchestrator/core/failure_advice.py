@@ -19,6 +19,8 @@ def advise_after_failure(job: Job) -> str | None:
     retry = f"keepstep retry {job.id}"
     if job.reason == Reason.RUN_TIMEOUT:
         return f"To give the job all of `timeouts.run_hours` again, run `{retry}`"
+    if job.reason == Reason.INTERNAL_ERROR:
+        return f"Report this bug with the traceback from `keepstep incidents {job.id} --json`. To try again, run `{retry}`"
     if not _is_user_error(job):
         return None
     fix = "Fix the error. If it is in the job spec, add `--set FIELD=VALUE`."

@@ -1,4 +1,4 @@
-"""Levels of protection with real ranks, agents and coordinators."""
+"""Levels of protection and KeepStep's own crashes, with real ranks, agents and coordinators."""
 
 from __future__ import annotations
 
@@ -77,6 +77,13 @@ def test_a_plain_loop_is_refused_before_its_first_update(run_job: Any, tmp_path:
     assert (report.reason, list(tmp_path.rglob("weights.pt"))) == ("ProtectionTooLow", [])
 
 
+@pytest.mark.exhaustive
+def test_a_later_program_with_a_plain_loop_lowers_the_level(run_job: Any) -> None:
+    plain_loop = "import torch; torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step()"
+    report = run_job("train_with_snapshots()", command=("sh", "-c", f"python train.py && python -c '{plain_loop}'"))
+    assert (report.outcome, report.checkpoint_step, report.protection.report.level) == ("SUCCEEDED", 6, "none")
+
+
 def test_a_script_cannot_catch_the_refusal(run_job: Any) -> None:
     report = run_job("try:\n    fall_back()\nexcept Exception:\n    time.sleep(600)", min_protection="snapshots", max_user_errors=3)
     assert (report.reason, report.generation) == ("ProtectionTooLow", 0)
@@ -97,3 +104,30 @@ def test_the_saved_state_may_belong_to_a_later_stage(run_job: Any) -> None:
 def test_sigterm_ends_a_script_that_has_stepped_down(run_job: Any) -> None:
     report = run_job("keepstep.start()\nfall_back()\nsignal.raise_signal(signal.SIGTERM)", max_infrastructure=0)
     assert [incident.signal for incident in report.incidents] == [signal.SIGTERM]
+
+
+@pytest.mark.parametrize("command", [("python", "train.py"), ("sh", "-c", "python train.py; exit $?")])
+def test_a_crash_in_a_rank_is_ours(run_job: Any, command: tuple[str, ...]) -> None:
+    report = run_job("run = keepstep.start()\ndel run._session.snapshots\nrun.step()", command=command, max_user_errors=3)
+    (incident,) = report.incidents
+    assert (report.reason, incident.kind, report.failures) == ("InternalError", "internal", ())
+    assert ("(run.py:" in report.message, "keepstep/run.py" in incident.excerpt) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("broken", "place"), [("gc.freeze", "launcher.py"), ("os.chdir", "rank_process.py"), ("socket.create_server", "store_gate.py")]
+)
+def test_a_crash_before_the_script_is_ours(run_job: Any, tmp_path: Path, broken: str, place: str) -> None:
+    (tmp_path / "sitecustomize.py").write_text(f"import gc, os, socket\ndel {broken}")
+    fields = {"framework": "pytorch", "strategy": "ddp"} if place == "store_gate.py" else {}
+    report = run_job("", env={"PYTHONPATH": str(tmp_path)}, **fields)
+    (incident,) = report.incidents
+    assert (report.reason, f"({place}:" in report.message, "Traceback" in incident.excerpt) == ("InternalError", True, True)
+
+
+@pytest.mark.exhaustive
+def test_a_store_that_cannot_listen_says_why(run_job: Any, tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import socket\nsocket.create_server = lambda *_, **__: open('/no/port')")
+    report = run_job("", env={"PYTHONPATH": str(tmp_path)}, framework="pytorch", strategy="ddp")
+    assert (report.outcome, report.reason) == ("LOST", "CannotStart")
+    assert "its rendezvous store exited at its start: FileNotFoundError" in report.message

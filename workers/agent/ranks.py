@@ -25,8 +25,10 @@ from keepstep.launcher.translation import rank_command
 from keepstep.protocol import messages
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import notes
+from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.sanitizing import cut_text
 from keepstep.protocol.status_page import StatusPage
+from keepstep.rank.errors import read_error
 from keepstep.rank.mask import Mask
 from keepstep.rank.program import parse_python
 from keepstep.reasons import EventReason
@@ -79,6 +81,8 @@ class Ranks:
         self.ready = False
         self.problem: str | None = None
         self.job_is_at_fault = False  # for ``problem``: its command is bad, or its own runtime has never imported the framework
+        self.error: ErrorReport | None = None  # the exception behind ``problem``
+        self._failed_stores = 0  # in a row
         self.notes: list[tuple[int, EventReason, str]] = []
         self._reported_notes: frozenset[str] = frozenset()  # names of the ranks' notes
         self._changed = changed
@@ -136,16 +140,40 @@ class Ranks:
                 self._on_forked(rank, generation, pid)
             case messages.Exited(rank, pid, at, code):
                 self._on_exited(rank, pid, at, code)
-            case messages.StoreOpened(generation, 0) | messages.StoreEnded(generation):
+            case messages.Crashed():
+                self._give_up("its launcher crashed", self._take_error())
+            case messages.StoreOpened(generation, 0):
+                self.stores.ended(generation)
+                self._count_failed_store()
+            case messages.StoreEnded(generation):
                 self.stores.ended(generation)
                 self._restart_without_store()
             case messages.StoreOpened(generation, port):
+                self._failed_stores = 0
                 self.stores.listens(generation, port)
             case messages.RestoreCheckEnded():
                 self.restore_tester.end()
             case messages.Killed(generation, stuck):
                 if (future := self._killed.pop(generation, None)) is not None and not future.done():
                     future.set_result(stuck)
+
+    def _take_error(self) -> ErrorReport | None:
+        error = read_error(self._files.launcher_error())
+        with contextlib.suppress(OSError):
+            self._files.launcher_error().unlink()
+        return error
+
+    def _count_failed_store(self) -> None:
+        """Give up after a crash, or after MAX_EARLY_EXITS. Running ranks go on, because only their restart needs that store."""
+        error = self._take_error()
+        self._failed_stores += 1
+        if not self.living and (self._failed_stores >= MAX_EARLY_EXITS or (error and error.is_internal)):
+            self._give_up("its rendezvous store exited at its start", error)
+
+    def _give_up(self, problem: str, error: ErrorReport | None) -> None:
+        self.error = error and self.mask.message(error)
+        self.ready, self.problem = False, f"{problem}: {self.error.summary}" if self.error else problem
+        self._changed()
 
     def _on_launcher_exit(self, code: int) -> None:
         """Report all ranks as ended, because they die with the launcher. The agent starts a new one."""

@@ -293,6 +293,7 @@ class Supervisor:
             ready=self.ranks.ready,
             problem=self.problem or self.ranks.problem,
             problem_kind=FailureClass.USER if self.ranks.problem and self.ranks.job_is_at_fault else self._problem_kind,
+            error=self.ranks.error,
             generation=self.ranks.generation,
             stopped=stopped,
             ranks=self.redundancy.reports(),

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from keepstep.protocol.report import Identifier, Source
+from keepstep.protocol.report import ErrorReport, Identifier, Source
 from keepstep.reasons import EventReason
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import StoredSnapshot
@@ -189,6 +189,7 @@ class AgentStatus:
     input_changed: bool = False  # ``problem`` is that the job's data is not that of its first start
     storage_refused: bool = False  # ``problem`` is that the job may not create its folder
     copying: bool = False  # the script's files or its logs are on their way to or from an object store
+    error: ErrorReport | None = None  # the exception of a launcher or a store that is behind ``problem``
 
 
 @dataclass(frozen=True)

@@ -61,6 +61,7 @@ class FailureClass(StrEnum):
     DISK_FULL = "disk_full"
     INFRASTRUCTURE = "infrastructure"
     UNKNOWN = "unknown"
+    INTERNAL = "internal"  # a bug in KeepStep
 
 
 class FollowUp(StrEnum):

@@ -27,7 +27,7 @@ LONGEST_SIGNATURE = 64  # characters; a job's row may hold thousands, and ranks 
 # Other user errors end a job as ``UserError``.
 USER_REASONS = {Cause.INCOMPLETE: Reason.INCOMPLETE, Cause.NON_FINITE: Reason.NON_FINITE}
 # A restart would only repeat these, so they end the job whatever its budgets are.
-FINAL_REASONS = {Cause.LOW_PROTECTION: Reason.PROTECTION_TOO_LOW}
+FINAL_REASONS = {Cause.LOW_PROTECTION: Reason.PROTECTION_TOO_LOW, Cause.INTERNAL_ERROR: Reason.INTERNAL_ERROR}
 
 
 class Limits(Protocol):
@@ -65,6 +65,7 @@ TABLE: dict[FailureClass, Budget] = {
     FailureClass.DISK_FULL: Budget(FailureClass.DISK_FULL, lambda s: DISK_FULL_BUDGET, 2, True, _disk_advice),
     FailureClass.INFRASTRUCTURE: Budget(FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=6),
     FailureClass.UNKNOWN: Budget(FailureClass.INFRASTRUCTURE, lambda s: s.max_infrastructure, same=3),
+    FailureClass.INTERNAL: Budget(FailureClass.INFRASTRUCTURE, lambda s: 0, same=1),  # only a forged report has such a failure
 }
 
 

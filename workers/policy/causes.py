@@ -15,6 +15,7 @@ class Cause(StrEnum):
     STALE_STATE = "stale_state"
     NON_FINITE = "non_finite"
     INCOMPLETE = "incomplete"
+    INTERNAL_ERROR = "internal_error"
     LOW_PROTECTION = "low_protection"
     FILES_UNSEEN = "files_unseen"
     OUTPUTS = "outputs"

@@ -34,7 +34,7 @@ def finish(group: Group, seen: Observation, now: float) -> Decision:
         message = f"all ranks exited with code 0, but the final checkpoint could not be written: {last}"
         return close_group(_unsaved(group, now, last), now, Outcome.SUCCEEDED, Reason.COMPLETED, message)
     checked = group.spec.success.steps or group.spec.success.files or group.spec.outputs
-    if FRAMEWORKS[group.spec.framework].base and not group.reports_steps:
+    if FRAMEWORKS[group.spec.framework].base and not group.reports_steps and not group.protection.has_stepped_down:
         group = group.say(now, EventReason.STATE_NOT_SAVED, NO_TRAINER.format(group.spec.framework))
     elif group.best_step is None and group.counted_step is None and not group.checkpoints and not checked:
         text = (

@@ -8,15 +8,24 @@ from dataclasses import replace
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, FollowUp, Outcome
 from workers.policy.actions import StopRanks
-from workers.policy.budget import charge
+from workers.policy.budget import FINAL_REASONS, charge
 from workers.policy.causes import Cause
 from workers.policy.ending import STOP_LIMIT_S, close_group, give_up, lose_group
 from workers.policy.group import REPEAT_S, SHOWN, AgentSeen, Decision, Group, Observation, Recovery, Stage, gone_agents
 from workers.policy.incidents import amend, new_incident, put
 from workers.policy.lost_nodes import describe, losses
-from workers.policy.verdict import Verdict
+from workers.policy.verdict import OUR_BUG, Verdict
 
 LAUNCH_S = 180.0  # generous, because a busy machine forks slowly
+
+
+def launcher_crash(group: Group, seen: Observation, now: float) -> Verdict | None:
+    """Return a verdict if KeepStep's own code has crashed in a launcher or a rendezvous store."""
+    for status in (agent.status for agent in seen.agents if agent.status):
+        if status.error is not None and status.error.is_internal:
+            evidence = f"node {group.place(status.index).label} cannot run the command, because {status.problem}; {OUR_BUG}"
+            return Verdict(FailureClass.INTERNAL, Cause.INTERNAL_ERROR, None, evidence, "internal_error", now, status.error.traceback)
+    return None
 
 
 def start_problem(group: Group, seen: Observation, now: float) -> Verdict | None:
@@ -31,7 +40,8 @@ def start_problem(group: Group, seen: Observation, now: float) -> Verdict | None
     kind = FailureClass.USER if status.problem_kind == FailureClass.USER or everywhere or wrong_storage else FailureClass.INFRASTRUCTURE
     # The first cause gives the node no strike, or an outage of a package index would cordon healthy nodes.
     cause, what = (Cause.CANNOT_PREPARE, "prepare the job") if status.preparing else (Cause.CANNOT_START, "start the command")
-    return Verdict(kind, cause, None, f"node {group.place(index).label} cannot {what}: {status.problem}", f"{cause} {status.problem}", now)
+    evidence = f"node {group.place(index).label} cannot {what}: {status.problem}"
+    return Verdict(kind, cause, None, evidence, f"{cause} {status.problem}", now, status.error.traceback if status.error else "")
 
 
 def start_timeout(group: Group, now: float) -> Verdict:
@@ -116,7 +126,7 @@ def fail(group: Group, now: float, verdict: Verdict) -> Decision:
 
 def not_ready(group: Group, seen: Observation, now: float, verdict: Verdict) -> Decision:
     """Handle nodes that cannot get ready. During a recovery, this belongs to the incident that is open."""
-    if verdict.kind != FailureClass.USER:
+    if verdict.kind not in (FailureClass.USER, FailureClass.INTERNAL):
         unfit = unready(seen)
         node = group.place(unfit[0].index).node_id if len(unfit) == 1 or len(unfit) < len(seen.agents) else None
         if group.recovery is not None and node is not None:  # so that the next attempt avoids this node
@@ -124,10 +134,11 @@ def not_ready(group: Group, seen: Observation, now: float, verdict: Verdict) -> 
         return lose_for(group, now, verdict, node, _LOST_FOR[verdict.cause], verdict.evidence)
     if group.recovery is not None:
         incident = replace(group.recovery.incident, action=FollowUp.STOP, action_reason=verdict.evidence)
+        incident = replace(incident, excerpt=verdict.excerpt[-8192:] or incident.excerpt)
     else:
         incident = replace(new_incident(group, verdict, None, now), action=FollowUp.STOP)
     group = put(group, incident).say(now, EventReason.FAILURE, incident.message)
-    return give_up(group, now, Outcome.FAILED, Reason.USER_ERROR, verdict.evidence)
+    return give_up(group, now, Outcome.FAILED, FINAL_REASONS.get(verdict.cause, Reason.USER_ERROR), verdict.evidence)
 
 
 _LOST_FOR = {Cause.CANNOT_START: Reason.CANNOT_START, Cause.CANNOT_PREPARE: Reason.CANNOT_START, Cause.START_TIMEOUT: Reason.START_TIMEOUT}

@@ -33,7 +33,8 @@ from workers.policy.verdict import Verdict
 
 PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
 MONITOR_S = 30.0  # for a node's monitor to find the fault that ranks have hit
-BY_THE_SCRIPT = (FailureClass.USER, FailureClass.OUT_OF_MEMORY)
+BY_THE_CODE = (FailureClass.USER, FailureClass.INTERNAL)
+BY_THE_SCRIPT = (*BY_THE_CODE, FailureClass.OUT_OF_MEMORY)
 
 
 # lost nodes
@@ -147,7 +148,7 @@ def _names(places: list[NodePlace]) -> str:
 def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
     """Handle a failed rank. Its script is not to blame on a sick node, or right after a resize. Then we don't use that size again."""
     size = len(group.spec.nodes)
-    if verdict.kind is FailureClass.USER and (blamed := group.report_of(verdict.rank)) and _seems_sick(group, blamed.place):
+    if verdict.kind in BY_THE_CODE and (blamed := group.report_of(verdict.rank)) and _seems_sick(group, blamed.place):
         drill = verdict.drill or _find_drill(group, [blamed.place])
         verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=Cause.HARDWARE, advice="this node has a fault", drill=drill)
     elif started_small(group) and verdict.kind in BY_THE_SCRIPT:

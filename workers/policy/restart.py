@@ -22,6 +22,7 @@ from workers.policy.failing import (
     disturbance,
     fail,
     launch_timeout,
+    launcher_crash,
     node_names,
     not_ready,
     start_problem,
@@ -93,6 +94,8 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
         group = group.go(Stage.SAVING, now)
     if group.roster.lost and group.stage in _BETWEEN_GENERATIONS:
         return after_loss(group, seen, now)
+    if group.stage in (Stage.WARMING, Stage.LAUNCHING, Stage.TRAINING) and (crash := launcher_crash(group, seen, now)):
+        return not_ready(group, seen, now, crash) if group.stage is Stage.WARMING else fail(group, now, crash)
     return _HANDLERS[group.stage](group, seen, now)
 
 

@@ -50,6 +50,7 @@ NEVER_DISK_FULL = (
     "SyntaxError", "TypeError", "UnboundLocalError", "ValueError", "ZeroDivisionError",
 )  # fmt: skip
 KERAS_3_FIT_WORDS = ("Attempt to convert a value (PerReplica", ".fit(", "/keras/src/")  # all of them
+OUR_BUG = "this is a bug in KeepStep"
 STALE_STATE_TYPES = ("StateUnavailable",)
 DRILL_EXIT_CODE = int(signals.SIGRTMIN) + 1
 # Signals that come from outside. A process causes all others itself.
@@ -235,8 +236,7 @@ def _by_exit(rank: RankReport) -> Verdict:
         signature = f"{cause or 'exit code'} {rank.exit_code} rank {rank.rank}"
         return Verdict(kind, cause or default_cause, rank.rank, evidence, signature, at, rank.tail, rank.exit_code)
     drill = rank.drill if rank.drill == "oom" and kind == FailureClass.OUT_OF_MEMORY else None
-    first_line = error.message.strip().splitlines()[0][:300] if error.message.strip() else ""
-    evidence = f"rank {rank.rank} raised {error.type}: {first_line} ({error.place}){more}"
+    evidence = f"rank {rank.rank} raised {error.summary}{more}"
     signature = f"{error.type} at {error.place}"
     return Verdict(
         kind, cause or default_cause, rank.rank, evidence, signature, at, error.traceback[-8192:], rank.exit_code, rank.signal, drill
@@ -311,5 +311,6 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, Cause | None, s
         "; a signal killed one of its child processes",
     ),
     (lambda r: r.error is None and r.exit_code in _BY_SHELL, FailureClass.INFRASTRUCTURE, None, ""),
+    (lambda r: r.error is not None and r.error.is_internal, FailureClass.INTERNAL, Cause.INTERNAL_ERROR, f"; {OUR_BUG}"),
     (lambda r: True, FailureClass.USER, None, ""),
 )

@@ -23,6 +23,7 @@ TITLES = {
     "hang": "{who} hung",
     "non_finite": "Metrics stayed NaN or infinite",
     "incomplete": "The script ended before its goal",
+    "internal_error": "KeepStep's own code crashed",
     "low_protection": "The job had too little protection",
     "outputs": "The outputs could not be stored",
     "files_unseen": "The result files could not be checked",
@@ -59,6 +60,7 @@ CLASSES = {
     FailureClass.OUT_OF_MEMORY: ("Memory", "Use a smaller batch, or give the job more memory."),
     FailureClass.DISK_FULL: ("Disk", "Free some space on that disk."),
     FailureClass.INFRASTRUCTURE: ("Infrastructure", "If this happens again, check the nodes, the network and the storage."),
+    FailureClass.INTERNAL: ("KeepStep", "Report this bug with the traceback below."),
     FailureClass.UNKNOWN: ("Unknown", "Read the log from just before the failure."),
 }
 # The name, the color, and what is true at the end of the phase.

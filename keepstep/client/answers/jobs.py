@@ -13,7 +13,7 @@ AttemptState = Literal["PLANNED", "ACTIVE", "ENDING", "REMOVING", "ENDED"]
 Outcome = Literal["SUCCEEDED", "FAILED", "LOST", "STOPPED"]
 RankState = Literal["LAUNCHED", "RUNNING", "EXITED"]
 RankPhase = Literal["start", "restore", "compile", "step", "eval", "save", "done", "paused", "serve"]
-FailureClass = Literal["user_error", "out_of_memory", "disk_full", "infrastructure", "unknown"]
+FailureClass = Literal["user_error", "out_of_memory", "disk_full", "infrastructure", "unknown", "internal"]
 
 
 class Budget(TypedDict):

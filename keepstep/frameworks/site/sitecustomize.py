@@ -3,6 +3,7 @@
 It imports no library itself, because the script may set variables first. A job may start any interpreter, so this file runs on Python 3.6.
 """
 
+import atexit
 import os
 import sys
 from importlib import import_module
@@ -136,7 +137,15 @@ class _KeepStepFinder:
         return PathFinder.find_spec(name, [FOLDER.rsplit(os.sep, 3)[0]]) if name == "keepstep" else None
 
 
+def _report_crash() -> None:
+    """Tell the agent if KeepStep's own code has ended this interpreter. The launcher sees only the exit code of a shell script."""
+    error = getattr(sys, "last_value", None)
+    if error is not None and "keepstep.protocol" in sys.modules and import_module("keepstep.rank.crashes").is_crash(error):
+        import_module("keepstep.rank.errors").report_crash(error)
+
+
 if __name__ == "sitecustomize":
+    atexit.register(_report_crash)
     sys.meta_path.append(_KeepStepFinder())
     install()
     sys.path[:] = [entry for entry in sys.path if entry != FOLDER]
