@@ -4,31 +4,51 @@ from __future__ import annotations
 
 import json
 import os
-import sys
-import traceback
 from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from transformers import Trainer, TrainerCallback
+import torch
+from transformers import TrainerCallback
+from transformers import trainer as library
 from transformers.trainer_callback import ExportableState
 
-from keepstep.frameworks.internals import require
 from keepstep.frameworks.model_files import GONE, SOURCES, copy, copy_named_file, describe_loss
 from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.frameworks.pytorch.wrapping import unwrap
+from keepstep.frameworks.trainers.automatic import is_left_to_script
 from keepstep.frameworks.trainers.replay import private_worker_seeds
-from keepstep.frameworks.trainers.training import Training, in_job, replaces_checkpoint, wrap
+from keepstep.frameworks.trainers.training import (
+    TrainerPatches,
+    Training,
+    Unsupported,
+    check_support,
+    has_saved_state,
+    in_job,
+    replaces_checkpoint,
+)
+from keepstep.frameworks.trainers.transformers_entry import UPGRADE, has_script_restored, install
+from keepstep.frameworks.trainers.transformers_fallback import OwnCheckpoints
+from keepstep.frameworks.trainers.transformers_loop import LoopPosition, TrainerLoop
+from keepstep.patches.data import WORKER_SEEDS
+from keepstep.patches.patch import PatchMismatch
+from keepstep.patches.transformers import FIRST_STEP, LOOP
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
+from keepstep.snapshot.admission import NoRoomForSnapshots
 from keepstep.snapshot.tree import StateError
 
 _STATE = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step", "best_model_checkpoint")
-_TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")  # of the Trainer, for its logs
+_TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", FIRST_STEP, "current_flos")  # of the Trainer, for its logs
 _DEEPSPEED_ON_CPUS = (
     "Set resources.gpus_per_node, or drop DeepSpeed. To try it on CPUs, set `env: {DS_ACCELERATOR: cpu}` and remove use_cpu. "
     "Several ranks on CPUs also need a patch of accelerate: see docs/how-to/deepspeed-and-fsdp.md"
+)
+_WITHOUT_RESTORE = (
+    "The script calls keepstep.start(), but not run.restore",
+    "Set `framework: transformers`, and remove run.step",
 )
 _NO_BEST_MODEL = (
     "KeepStep: training has ended, but its best checkpoint {path} is gone, so load_best_model_at_end would leave you with the last model. "
@@ -40,54 +60,96 @@ class KeepStep(TrainerCallback):  # type: ignore[misc]
     """``Trainer(callbacks=[KeepStep()])``. ``parts`` are further objects to save, as in ``run.restore``. Does nothing outside a job."""
 
     def __init__(self, **parts: Any) -> None:
-        self._parts = parts
-
-    def on_train_begin(self, *_: Any, **__: Any) -> None:
+        self.parts = parts
         if in_job():
-            callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))  # no hook gets the trainer
-            _Train(next(caller for caller in callers if isinstance(caller, Trainer)), self._parts)
-
-    def on_prediction_step(self, *_: Any, **__: Any) -> None:
-        PROGRESS.show()
-
-    on_substep_end = on_prediction_step
+            install(library)  # in case the script has left the job's hooks behind
 
 
-def checkpoint_to_load(wanted: Any, output_dir: str) -> Any:
-    """Return ``resume_from_checkpoint``, or None if the job may have written that checkpoint itself and KeepStep has the state."""
-    is_own = wanted is True or (wanted and Path(wanted).resolve().is_relative_to(Path(output_dir).resolve()))
-    return None if is_own and replaces_checkpoint(output_dir) else wanted
+def prepare_snapshots(trainer: Any, checkpoint: Any, fallback: OwnCheckpoints, call: ExitStack) -> Any:
+    """Prepare a call of ``Trainer.train``, or give ``fallback`` the obstacle. Return the checkpoint that the Trainer should load."""
+    patches = TrainerPatches(trainer)
+    try:
+        if _own_callback(trainer) is None and is_left_to_script():
+            raise Unsupported(*_WITHOUT_RESTORE)
+        _check_trainer(trainer)
+    except Unsupported as error:
+        fallback.obstacle = error.reason, error.remedy
+        return fallback.choose(checkpoint)
+    loop = TrainerLoop(trainer, patches, call)
+
+    def begin_training(notify: Any, /, *args: Any, **options: Any) -> Any:
+        loop.note_start()
+        control = notify(*args, **options)
+        if _own_callback(trainer) is None and has_script_restored():  # in one of those hooks
+            return control
+        try:
+            _check_trainer(trainer, trainer=trainer)
+            loop.listener = _Train(trainer, loop, fallback, patches, call)
+        except Unsupported as error:
+            fallback.obstacle = error.reason, error.remedy
+        return control
+
+    call.enter_context(LOOP.wrap(trainer.callback_handler, on_train_begin=begin_training))
+    if not has_saved_state():
+        return fallback.choose(checkpoint)
+    output_dir = trainer.args.output_dir
+    is_own = checkpoint is True or (checkpoint and Path(checkpoint).resolve().is_relative_to(Path(output_dir).resolve()))
+    if is_own and replaces_checkpoint(output_dir):
+        return None
+    loop.start_at_zero()
+    return checkpoint
+
+
+def _own_callback(trainer: Any) -> KeepStep | None:
+    return next((callback for callback in trainer.callback_handler.callbacks if isinstance(callback, KeepStep)), None)
+
+
+def _check_trainer(trainer: Any, /, **owners: Any) -> None:
+    """Raise Unsupported if we should take no snapshots of this trainer. ``owners``: further objects for ``LOOP.check``."""
+    try:
+        LOOP.check(module=library, Trainer=library.Trainer, **owners)
+        WORKER_SEEDS.check(DataLoader=torch.utils.data.DataLoader)
+    except PatchMismatch as error:
+        raise Unsupported(str(error), UPGRADE) from None
+    args = trainer.args
+    unsupported = {
+        "FSDP of XLA": getattr(trainer, "is_fsdp_xla_enabled", False),
+        "hyperparameter_search": getattr(trainer, "hp_search_backend", None) is not None,
+        "a model that transformers shards": getattr(trainer, "is_distributed_loading_by_transformers", False),
+        "several GPUs in one process": args.n_gpu > 1,
+        "past_index": getattr(args, "past_index", -1) >= 0,
+    } | {name: getattr(args, name, False) for name in ("auto_find_batch_size", "ignore_data_skip", "enable_jit_checkpoint")}
+    wants_deepspeed = args.deepspeed or trainer.is_deepspeed_enabled
+    remedy = _DEEPSPEED_ON_CPUS if wants_deepspeed else "Without GPUs, pass use_cpu=True to TrainingArguments"
+    check_support(args.world_size, remedy, unsupported)
+    if wants_deepspeed and not trainer.is_deepspeed_enabled:
+        raise Unsupported("accelerate has turned DeepSpeed off", remedy)
+
+
+def _show_progress(notify: Any, /, *args: Any, **options: Any) -> Any:
+    PROGRESS.show()
+    return notify(*args, **options)
 
 
 class _Train(Training):
-    """Runs the trainer's epochs from the restored position."""
+    """Saves and restores the state of a trainer, as the listener of its loop."""
 
-    def __init__(self, trainer: Any, parts: dict[str, Any]) -> None:
-        require("transformers", Trainer=trainer)
-        unsupported = {
-            "FSDP of XLA": trainer.is_fsdp_xla_enabled,
-            "hyperparameter_search": trainer.hp_search_backend is not None,  # a restart would draw other values
-            "a model that transformers shards": getattr(trainer, "is_distributed_loading_by_transformers", False),
-            "one process with several GPUs": trainer.args.n_gpu > 1,
-        } | {name: getattr(trainer.args, name, False) for name in ("auto_find_batch_size", "ignore_data_skip", "enable_jit_checkpoint")}
-        wants_deepspeed = trainer.args.deepspeed or trainer.is_deepspeed_enabled
-        remedy = _DEEPSPEED_ON_CPUS if wants_deepspeed else "Without GPUs, pass use_cpu=True to TrainingArguments"
-        super().__init__(trainer.args.world_size, remedy, unsupported)
-        if wants_deepspeed and not trainer.is_deepspeed_enabled:
-            raise StateError(f"KeepStep: accelerate has turned DeepSpeed off. {remedy}")
-        self.trainer, self._parts = trainer, parts
-        self._epoch, self._resumed = 0, False
+    def __init__(self, trainer: Any, loop: TrainerLoop, fallback: OwnCheckpoints, patches: TrainerPatches, call: ExitStack) -> None:
+        super().__init__(trainer.args.world_size, "", {})
+        self.trainer, self._loop, self._fallback, self._call = trainer, loop, fallback, call
+        self._parts = callback.parts if (callback := _own_callback(trainer)) else {}
+        self._resumed = False
         self._lost_best: str | None = None  # the best checkpoint, if it was missing at the restart
         self._shares_folder = False  # with a later training, which began before the restart
-        self._began_at = trainer.state.epoch  # as on_epoch_begin saw it
         self._history: tuple[int, str] = (0, "")  # number of log entries, and their lines of JSON
-        wrap(trainer, _run_epoch=self._run_epochs, get_batch_samples=self._fetch, training_step=self._train_batch)
-        wrap(trainer, get_resumed_dataloader=lambda _, loader, count: loader)  # our position skips the batches
-        wrap(trainer, _load_rng_state=lambda load, folder: None if self._resumed else load(folder))
-        evaluating, saving = partial(self.in_phase, "eval"), partial(self.in_phase, "save")
-        wrap(trainer, evaluate=self.validate, predict=evaluating, _save_checkpoint=saving, _finalize_training=self._finalize)
-        wrap(trainer, _evaluate=self._evaluate)
-        wrap(trainer.callback_handler, on_epoch_begin=self._track_from_first_epoch)
+        self._loss = torch.zeros(())  # the loop's sum since its last log entry
+        self._owes_loss = False  # that sum is restored, and the loop does not have it yet
+        self._validates_first = trainer.args.eval_on_start and not self.run.steps
+        self._until_first_epoch = call.enter_context(LOOP.replace(trainer.args, eval_on_start=self._validates_first))
+        patches.wrap(LOOP, trainer, training_step=self._train_batch, _maybe_log_save_evaluate=self._log_save_evaluate)
+        patches.wrap(LOOP, trainer, evaluate=self._evaluate, predict=partial(self.in_phase, "eval"))
+        patches.wrap(LOOP, trainer.callback_handler, on_prediction_step=_show_progress)
+        call.enter_context(LOOP.wrap(trainer.callback_handler, on_epoch_begin=self._track_from_first_epoch, on_substep_end=_show_progress))
 
     def owners(self) -> list[Any]:
         return [unwrap(self.trainer.model), self.trainer, *self.trainer.callback_handler.callbacks]
@@ -96,58 +158,96 @@ class _Train(Training):
         optimizer = getattr(self.trainer.optimizer, "optimizer", self.trainer.optimizer)  # inside accelerate's wrapper
         return {"optimizer": optimizer, "scheduler": self.trainer.lr_scheduler, "scaler": self.trainer.accelerator.scaler}
 
-    def _evaluate(self, evaluate: Any, *args: Any, **options: Any) -> Any:
-        return evaluate(*args, **options) if self.attributes else self.validate_first(evaluate, *args, **options)
+    def _evaluate(self, evaluate: Any, /, *args: Any, **options: Any) -> Any:
+        if not self._validates_first:
+            return self.validate(evaluate, *args, **options)
+        self._validates_first = False
+        return self.validate_first(self.validate, evaluate, *args, **options)
 
-    def _track_from_first_epoch(self, begin: Any, *args: Any, **options: Any) -> Any:
+    def _track_from_first_epoch(self, begin: Any, /, *args: Any, **options: Any) -> Any:
         if self.attributes is None:
+            self._until_first_epoch.close()
             self.track_attributes(self._found() | self._parts)
         return begin(*args, **options)
 
-    def _run_epochs(self, run_epoch: Any, *, epoch: int, train_dataloader: Any, **options: Any) -> None:
-        """Run all remaining epochs in place of the first one, because the trainer has already chosen where its own loop starts."""
+    def begin(self) -> None:
         trainer = self.trainer
-        self._epoch, self.data.taken = epoch, options["steps_trained_in_current_epoch"]
-        self.restore(self._save, self._load, model=options["model"], **self._found(), **self._parts)
+        self._fallback.obstacle = None
+        self.data.taken = self._loop.position.batches
+        self._call.enter_context(private_worker_seeds())
+        with self._stepping_down():
+            self.restore(self._save, self._load, model=trainer.model_wrapped, **self._found(), **self._parts)
+        self._loop.position.batches = self._loop.position.batches or self.data.taken  # release 0.2 saved only that count
         if not self._resumed and self.run.job_steps and trainer.args.load_best_model_at_end:
             self.in_phase("save", _set_aside_best, trainer.args.output_dir)
-        if self._resumed:
-            options |= {"resume_from_checkpoint": "", "epochs_trained": self._epoch, "steps_trained_in_current_epoch": self.data.taken}
-        begun = not self._resumed or self.data.taken > 0
-        with private_worker_seeds():
-            while self._epoch < trainer.state.num_train_epochs and not trainer.control.should_training_stop:
-                if not begun:
-                    self._begin_epoch()
-                batches = self.data.batches(train_dataloader, [train_dataloader], self._epoch)
-                run_epoch(epoch=self._epoch, train_dataloader=_Loader(train_dataloader, batches), **options)
-                self._epoch, self.data.taken, begun = self._epoch + 1, 0, False
-                self.finish_step()
+
+    def batches(self, loader: Any) -> Iterator[Any]:
+        return self.data.batches(loader, [loader], self._loop.position.epoch)
+
+    def finish_step(self) -> None:
+        with self._stepping_down():
+            super().finish_step()
+
+    @contextmanager
+    def _stepping_down(self) -> Iterator[None]:
+        """Go on without snapshots if the trainer's objects don't fit into one, unless that would abandon a saved state."""
+        try:
+            yield
+        except StateError as error:
+            if self._parts or isinstance(error, NoRoomForSnapshots) or not self.run._session.abandon_stage():
+                raise
+            self._loop.release()
+            self._fallback.obstacle = f"KeepStep cannot save the Trainer's state ({error})", "Keep only tensors and plain values in it"
+            self._fallback.take_over()
+
+    def _train_batch(self, train: Any, /, *args: Any, **options: Any) -> Any:
+        trainer = self.trainer
+        loss = train(*args, **options)
+        if self._loop.listener is None:
+            return loss
+        divisor = getattr(trainer, "current_gradient_accumulation_steps", trainer.args.gradient_accumulation_steps)
+        self.losses.append(loss.detach() * divisor)
+        self.updated = trainer.accelerator.sync_gradients
+        return self._with_owed_loss(loss) if self._owes_loss else loss
+
+    def _with_owed_loss(self, loss: Any) -> Any:
+        """Add the restored sum to the first loss, because the loop may keep its sum in a local variable."""
+        trainer, self._owes_loss = self.trainer, False
+        if trainer.args.logging_nan_inf_filter and not loss.isfinite():  # the loop would count the average instead
+            loss = self._loss / (1 + trainer.state.global_step - trainer._globalstep_last_logged)
+        return self._loss + loss
+
+    def _log_save_evaluate(self, method: Any, tr_loss: Any, *args: Any, **options: Any) -> Any:
+        """The loop calls this last in each step, and once more at the end of each epoch."""
+        loop, control = self._loop, self.trainer.control
+        if loop.listener is None:
+            return method(tr_loss, *args, **options)
+        if self._owes_loss:
+            tr_loss += self._loss
+        self._loss, self._owes_loss = tr_loss, False
+        if not loop.is_catching_up:
+            with self.run.phase("save") if control.should_save or control.should_evaluate else nullcontext():
+                method(tr_loss, *args, **options)
+        if loop.has_epoch_ended:
+            self._end_epoch()
+        return None
+
+    def _end_epoch(self) -> None:
+        trainer, loop = self.trainer, self._loop
+        if not loop.is_catching_up:
+            self.data.taken = 0
+        loop.next_epoch()
+        self.finish_step()
+        if loop.listener and (trainer.control.should_training_stop or loop.position.epoch >= trainer.state.num_train_epochs):
+            self._end_training()
+
+    def _end_training(self) -> None:
         self.run._session.save_last_step()  # before the trainer loads its best model
         self._check_best()
-        trainer.control.should_training_stop = True
-
-    def _finalize(self, finalize: Any, *args: Any, **options: Any) -> Any:
-        settings, limit = self.trainer.args, self.trainer.args.save_total_limit
-        if self._shares_folder:
-            settings.save_total_limit = None  # the trainer would delete the checkpoints of the later training
-        try:
-            return self.in_phase("save", finalize, *args, **options)
-        finally:
-            settings.save_total_limit = limit
-
-    def _begin_epoch(self) -> None:
-        trainer, self._began_at = self.trainer, self.trainer.state.epoch
-        trainer.control = trainer.callback_handler.on_epoch_begin(trainer.args, trainer.state, trainer.control)
-
-    def _fetch(self, fetch: Any, *args: Any, **options: Any) -> Any:
-        self.finish_step()
-        return fetch(*args, **options)
-
-    def _train_batch(self, train: Any, *args: Any, **options: Any) -> Any:
-        loss = train(*args, **options)
-        self.losses.append(loss.detach() * self.trainer.current_gradient_accumulation_steps)  # the trainer has divided it
-        self.updated = self.trainer.accelerator.sync_gradients
-        return loss
+        self.trainer.control.should_training_stop = True
+        self._call.enter_context(self.run.phase("save"))
+        if self._shares_folder:  # the trainer would delete the checkpoints of the later training
+            self._call.enter_context(LOOP.replace(self.trainer.args, save_total_limit=None))
 
     def _callbacks(self) -> dict[str, Any]:
         stateful = [callback for callback in self.trainer.callback_handler.callbacks if isinstance(callback, ExportableState)]
@@ -158,20 +258,23 @@ class _Train(Training):
         added = "".join(f"{json.dumps(entry, default=str)}\n" for entry in state.log_history[count:])
         self._history = len(state.log_history), text + added
         return {
-            "epoch": self._epoch,
-            "began_at": self._began_at,
+            "epoch": self._loop.position.epoch,
+            "batches": self._loop.position.batches,
+            "inherited": self._loop.position.inherited,
+            "began_at": self._loop.began_at,
             "midway": self.data.taken > 0,
             "stopped": bool(trainer.control.should_training_stop) and state.global_step < state.max_steps,
             "state": {name: getattr(state, name) for name in _STATE},
             "folders": [os.path.abspath(path or "") for path in (trainer.args.output_dir, state.best_model_checkpoint)],
             "history": self._history[1],  # as text, so that the snapshot keeps its layout
-            "totals": {name: getattr(trainer, name) for name in _TOTALS},
-            "loss": trainer._tr_loss,
+            "totals": {name: getattr(trainer, name) for name in _TOTALS if hasattr(trainer, name)},
+            "loss": self._loss,
             "callbacks": {name: callback.state().get("attributes", {}) for name, callback in self._callbacks().items()},
         }
 
     def _load(self, saved: dict[str, Any]) -> None:
-        trainer, self._epoch, self._resumed = self.trainer, saved["epoch"], True
+        trainer, self._resumed = self.trainer, True
+        self._loop.position = LoopPosition(saved["epoch"], saved.get("batches", 0), saved.get("inherited", 0))
         vars(trainer.state).update(_pick_fields(saved["state"], _STATE))
         if not isinstance(trainer.state.best_global_step, int | None):  # the trainer makes a path of it
             raise StateError("restore: the best step of the checkpoint is not a number, so KeepStep did not write it. Use another one")
@@ -179,13 +282,15 @@ class _Train(Training):
         vars(trainer).update(_pick_fields(saved["totals"], _TOTALS))
         if trainer.state.best_model_checkpoint is not None:
             self._find_best(*saved["folders"])
-        trainer._tr_loss.copy_(saved["loss"])
+        self._loss, self._owes_loss = saved["loss"].to(trainer.args.device, copy=True), True
         if saved["midway"]:  # its hooks may set what is in no snapshot
-            trainer.state.epoch = saved["began_at"]
+            trainer.state.epoch = self._loop.began_at = saved["began_at"]
             with restrict_pickle(False):  # they read the script's own files
-                self._begin_epoch()
+                trainer.control = trainer.callback_handler.call_event("on_epoch_begin", trainer.args, trainer.state, trainer.control)
             trainer.state.epoch = saved["state"]["epoch"]
         trainer.control.should_training_stop = saved["stopped"] or trainer.state.global_step >= trainer.state.max_steps
+        if trainer.control.should_training_stop and saved["midway"]:  # the user has shortened the training
+            self._loop.position = LoopPosition(saved["epoch"] + 1)
         for name, callback in self._callbacks().items():
             vars(callback).update(_pick_fields(saved["callbacks"].get(name, {}), callback.state().get("attributes", {})))
 
@@ -244,16 +349,3 @@ def _holds_best(state: Any) -> bool:
     except (OSError, ValueError):
         return False
     return bool(found["global_step"] != state.best_global_step or found["best_metric"] == state.best_metric)
-
-
-class _Loader:
-    """The trainer's loader, with the batches that are left in one epoch."""
-
-    def __init__(self, loader: Any, batches: Iterator[Any]) -> None:
-        self._loader, self._batches = loader, batches
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-    def __iter__(self) -> Iterator[Any]:
-        return self._batches

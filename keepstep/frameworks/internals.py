@@ -18,22 +18,9 @@ INTERNALS: dict[str, dict[str, str]] = {
         "launch": """launch_command launch_command_parser default_config_file simple_launcher multi_gpu_launcher deepspeed_launcher
             tpu_launcher tpu_pod_launcher sagemaker_launcher prepare_simple_launcher_cmd_env prepare_multi_gpu_env
             prepare_deepspeed_cmd_env""",
-        "DataLoaderAdapter": "base_dataloader iteration end_of_dataloader gradient_state.dataloader_references",
-        "DataLoaderDispatcher": "split_batches submesh_tp state.num_processes state.process_index",
-    },
-    "datasets": {
-        "IterableDataset": "_ex_iterable _starting_state_dict _prepare_ex_iterable_for_iteration",
-        "BufferShuffledExamplesIterable": """ex_iterable buffer_size generator shift_rngs shuffle_data_sources shard_data_sources
-            _iter_arrow _init_state_dict _state_dict""",
     },
     "torchdata": {
-        "StatefulDataLoader": "_get_iterator _iterator _initial_iter_for_state_dict next_iter_state",
         "module": "try_to_deserialize",
-    },
-    "transformers": {
-        "Trainer": """_run_epoch _evaluate _finalize_training _load_rng_state _save_checkpoint get_resumed_dataloader get_batch_samples
-            _tr_loss _total_loss_scalar _globalstep_last_logged _initial_global_step current_flos hp_search_backend
-            callback_handler.on_epoch_begin is_fsdp_xla_enabled""",
     },
     "lightning": {
         "Trainer": """_run_sanity_check _signal_connector.register_signal_handlers _logger_connector._callback_metrics
@@ -43,7 +30,6 @@ INTERNALS: dict[str, dict[str, str]] = {
         "_TrainingEpochLoop": "reset on_run_start advance batch_progress val_loop.run _results.valid_items",
     },
 }
-_NEWEST = {"datasets": "5.2"}  # other versions of these get no warning
 # Names that an object has only at times, so ``require`` cannot check them. ``make test-all`` looks for them in these source files.
 OPTIONAL = {
     "datasets/fingerprint.py": "fingerprint_rng",
@@ -63,5 +49,5 @@ def require(library: str, **owners: Any) -> None:
                 version = getattr(sys.modules.get(library), "__version__", "in this version")
                 raise StateError(
                     f"KeepStep: {library} {version} has no {kind}.{name}, so KeepStep cannot resume it. "
-                    f"Install {library}=={(TESTED | _NEWEST)[library]}.* in the job's runtime"
+                    f"Install {library}=={TESTED[library]}.* in the job's runtime"
                 ) from None

@@ -54,6 +54,14 @@ class Patch:
                 if not _has(owner, requirement[1], parameters):
                     raise self._mismatch(f"{kind}.{requirement[0]}")
 
+    def fits(self, **owners: Any) -> bool:
+        """Return whether ``check`` passes, for a caller that has a slower path."""
+        try:
+            self.check(**owners)
+        except PatchMismatch:
+            return False
+        return True
+
     def attempt(self, function: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Return the result of a function that installs or uses this patch. None if an optional patch is off, or fails now."""
         if not self.is_on:
@@ -80,6 +88,14 @@ class Patch:
     def replace(self, owner: Any, **values: Any) -> ExitStack:
         """Set attributes. Close the result to undo it. If the script sets one meanwhile, the script's value stays."""
         return self.attempt(_set_all, owner, values) or ExitStack()
+
+    def swap(self, owner: Any, **fields: Any) -> ExitStack:
+        """Like ``replace``, for the fields of an object that forbids assignments, as a DataLoader does."""
+        undo = ExitStack()
+        if self.is_on:
+            undo.callback(vars(owner).update, {name: vars(owner)[name] for name in fields})
+            vars(owner).update(fields)
+        return undo
 
     def report_failure(self, error: Exception) -> None:
         """Warn once that the job goes on without this patch."""

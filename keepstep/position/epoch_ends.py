@@ -16,7 +16,7 @@ from types import CodeType, FrameType
 from typing import Any
 
 from keepstep.frameworks.arrays import is_a
-from keepstep.position.sources import BATCHES, DISPATCHER, LOADER, position_of, progress_of
+from keepstep.position.sources import BATCHES, DISPATCHER, LOADER, can_follow, position_of, progress_of
 from keepstep.rank.loops import Epochs, find_epochs
 from keepstep.rank.user_code import locals_of, user_frames
 
@@ -36,8 +36,9 @@ class EpochEnds:
     def __init__(
         self, parts: Mapping[str, Any], world_size: int, stage_loops: Collection[tuple[str, int]], warn: Callable[[str, str], None]
     ) -> None:
-        self._sources = [part for part in parts.values() if _has_common_ends(part, world_size)]
-        self._others = [part for part in parts.values() if is_a(part, LOADER) and not _has_common_ends(part, world_size)]
+        followed = [part for part in parts.values() if not is_a(part, LOADER) or can_follow(part)]
+        self._sources = [part for part in followed if _has_common_ends(part, world_size)]
+        self._others = [part for part in followed if is_a(part, LOADER) and not _has_common_ends(part, world_size)]
         self._stage_loops, self._warn = stage_loops, warn
         self._positions = [*map(_position, self._sources)]
         self._place: str | None = None  # of that work

@@ -14,6 +14,8 @@ from functools import cache
 from queue import Queue
 from typing import Any
 
+from keepstep.patches.data import PREFETCH_QUEUES
+
 Receive = Callable[[int, bool], None]  # takes the number of a batch, and whether it must be the newest so far
 _TAG = "_keepstep_batches"
 
@@ -40,6 +42,7 @@ def _arrive(numbers: dict[Receive, int], in_order: bool) -> None:
 
 @cache
 def _patch() -> None:
+    PREFETCH_QUEUES.check(Queue=Queue, Future=Future)
     queue: Any = Queue
     future: Any = Future
     put, get, set_result, result = queue._put, queue._get, future.set_result, future.result
@@ -66,4 +69,5 @@ def _patch() -> None:
         _arrive(getattr(self, _TAG, {}), in_order=False)
         return value
 
-    queue._put, queue._get, future.set_result, future.result = tagged_put, tagged_get, tagged_set_result, tagged_result
+    PREFETCH_QUEUES.replace(queue, _put=tagged_put, _get=tagged_get)
+    PREFETCH_QUEUES.replace(future, set_result=tagged_set_result, result=tagged_result)

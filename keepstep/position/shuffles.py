@@ -21,7 +21,6 @@ import pyarrow as pa
 import xxhash
 from datasets.iterable_dataset import BufferShuffledExamplesIterable
 
-from keepstep.frameworks.internals import require
 from keepstep.position.checksums import SeekFailed, checksum_of
 
 _ROUND = "keepstep round"  # a column, only inside the buffer
@@ -43,7 +42,6 @@ def with_seeking_shuffles(operation: Any) -> Any:
 class _Shuffle(BufferShuffledExamplesIterable):  # type: ignore[misc]
     @classmethod
     def of(cls, plain: Any) -> _Shuffle:
-        require("datasets", BufferShuffledExamplesIterable=plain)
         return cls(plain.ex_iterable, plain.buffer_size, plain.generator)
 
     def shift_rngs(self, *args: Any, **options: Any) -> _Shuffle:
@@ -66,7 +64,11 @@ class _Shuffle(BufferShuffledExamplesIterable):  # type: ignore[misc]
     def __iter__(self) -> Iterator[Any]:
         return _Pass(self).rows()
 
-    def _iter_arrow(self) -> Iterator[Any]:
+    @property
+    def iter_arrow(self) -> Any:
+        return self._tables if super().iter_arrow else None
+
+    def _tables(self) -> Iterator[Any]:
         return _Pass(self).tables()
 
 
@@ -133,7 +135,7 @@ class _Pass:
             raise SeekFailed
 
     def tables(self) -> Iterator[Any]:
-        for key, table in self._shuffle._iter_arrow():
+        for key, table in self._shuffle.iter_arrow():
             if self._hand_out(Counter(table[_ROUND].to_numpy().tolist())):
                 yield key, table.drop_columns(_ROUND)
         if self._goal:

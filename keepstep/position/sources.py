@@ -10,9 +10,8 @@ from numbers import Integral
 from typing import Any, NamedTuple
 
 from keepstep.frameworks.arrays import is_a
-from keepstep.frameworks.internals import require
-from keepstep.frameworks.patching import replaced
 from keepstep.frameworks.pickle_guard import restrict_pickle
+from keepstep.patches.data import STATEFUL_LOADER, STREAM_POSITION
 from keepstep.position.draws import IN_WORKERS, WatchedCollate
 from keepstep.position.feed import EARLY, REMEMBERED_AFTER, Feed
 from keepstep.snapshot.elastic import copied
@@ -29,6 +28,10 @@ NEW_ORDER = (
 INEXACT = (
     "{name} saves the state_dict of a streaming dataset, which leaves out buffered samples, so a restart may skip or repeat some. "
     "Put the stream directly into a StatefulDataLoader, and pass only that loader to run.restore"
+)
+UNKNOWN_VERSION = (
+    "KeepStep cannot follow {name} with this version of torchdata or datasets, and saves only its own state_dict. A restart may skip or "
+    "repeat buffered samples. Upgrade both libraries and KeepStep"
 )
 _FORGETFUL = [f"torch.utils.data.sampler.{kind}Sampler" for kind in ("Random", "WeightedRandom", "SubsetRandom")]
 _EPOCHS = "keepstep_epochs"
@@ -60,6 +63,9 @@ class Feeds:
             held = {f"{part_name}.{key}": value for key, value in getattr(part, "__dict__", {}).items() if is_a(value, *_SOURCES)}
             for name, source in ({part_name: part} | held).items():
                 warn = partial(self.warn, name)
+                if is_a(source, LOADER) and not can_follow(source):
+                    warn(UNKNOWN_VERSION)
+                    continue
                 if is_a(source, BATCHES):
                     feed = source.feed or source.follow(Feed(warn))
                 elif is_a(source, LOADER):
@@ -107,6 +113,13 @@ class Feeds:
         return any(feed.may_clear_up for feed in self.by_name.values())
 
 
+def can_follow(part: Any) -> bool:
+    """Return whether it is a StatefulDataLoader, and our patches fit it and its dataset."""
+    if not (is_a(part, LOADER) and STATEFUL_LOADER.fits(StatefulDataLoader=part)):
+        return False
+    return not is_a(part.dataset, STREAM) or STREAM_POSITION.fits(IterableDataset=part.dataset)
+
+
 def position_of(part: Any) -> Any:
     """Return the ``PreparedPosition`` of a loader from accelerate, or None."""
     return vars(part).get("keepstep_position") if is_a(part, *PREPARED) else None
@@ -134,8 +147,10 @@ def _new_iterator(reference: Callable[[], Any]) -> Any:
 
     dataset = ExactStream(loader.dataset, warn) if is_a(loader.dataset, STREAM) else loader.dataset
     collate = WatchedCollate(loader.collate_fn, partial(warn, IN_WORKERS)) if loader.num_workers else loader.collate_fn
-    with replaced(loader, dataset=dataset, collate_fn=collate):
-        return type(loader)._get_iterator(loader)
+    with STATEFUL_LOADER.swap(loader, dataset=dataset, collate_fn=collate):
+        iterator = type(loader)._get_iterator(loader)
+    _follow_iterators_like(iterator)
+    return iterator
 
 
 class _After(NamedTuple):
@@ -157,15 +172,16 @@ class _LoaderStates:
     """Makes a loader's ``state_dict`` return the state that it had after the last batch that training has used."""
 
     def __init__(self, loader: Any, feed: Feed) -> None:
-        require("torchdata", StatefulDataLoader=loader)
-        _patch_iterators()
+        if loader._iterator is not None:
+            _follow_iterators_like(loader._iterator)
         self.feed, self._loader = feed, weakref.ref(loader)
         self._states: dict[int, _After] = {}
         started = loader._iterator is not None and not loader._initial_iter_for_state_dict
         self._early: Callable[[], Any] = weakref.ref(loader._iterator) if started else lambda: None
-        _loaders[loader], loader.state_dict = self, self._state_dict
+        _loaders[loader] = self
         self.generator, self._restored_generator = loader.generator, None
-        is_restored, loader._get_iterator = "_get_iterator" in vars(loader), self._first_iterator
+        is_restored = "_get_iterator" in vars(loader)
+        STATEFUL_LOADER.replace(loader, state_dict=self._state_dict, _get_iterator=self._first_iterator)
         if loader._initial_iter_for_state_dict and is_a(loader.dataset, STREAM) and not is_restored:
             loader.load_state_dict(type(loader).state_dict(loader))  # an early state_dict has made an iterator without our stream
         sampler = _sampler_of(loader)
@@ -174,7 +190,7 @@ class _LoaderStates:
 
     def _first_iterator(self) -> Any:
         loader: Any = self._loader()
-        loader._get_iterator = partial(_new_iterator, self._loader)
+        STATEFUL_LOADER.replace(loader, _get_iterator=partial(_new_iterator, self._loader))
         iterator = loader._get_iterator()
         if self._restored_generator is not None:
             self.generator.set_state(self._restored_generator)
@@ -252,8 +268,8 @@ def begin_restored_epoch(loader: Any, state: Mapping[str, Any]) -> None:
     for name, epoch in state.get(_EPOCHS, {}).items():  # the script calls set_epoch too late for this iterator
         if name in (holders := _epoch_holders(loader)):
             holders[name].set_epoch(epoch)
-    if is_a(loader, LOADER):
-        vars(loader).setdefault("_get_iterator", partial(_new_iterator, weakref.ref(loader)))
+    if can_follow(loader) and "_get_iterator" not in vars(loader):
+        STATEFUL_LOADER.replace(loader, _get_iterator=partial(_new_iterator, weakref.ref(loader)))
     with restrict_pickle(False):  # it may read samples. The guard has its own hook where torchdata loads state
         loader.state_dict()
 
@@ -262,13 +278,17 @@ def _generator_state(loader: Any) -> Any:
     return None if loader.generator is None else loader.generator.get_state()
 
 
+def _follow_iterators_like(iterator: Any) -> None:
+    STATEFUL_LOADER.check(iterator=iterator)
+    _patch_iterators(next(kind for kind in type(iterator).__mro__ if "__next__" in vars(kind)))
+
+
 @cache
-def _patch_iterators() -> None:
-    kind = sys.modules[_TORCHDATA]._StatefulBaseDataLoaderIter
+def _patch_iterators(kind: Any) -> None:
     fetch = kind.__next__
 
     def followed(iterator: Any) -> Any:
         states = next((states for loader, states in list(_loaders.items()) if loader._iterator is iterator), None)
         return fetch(iterator) if states is None else states.fetch(iterator, fetch)
 
-    kind.__next__ = followed
+    STATEFUL_LOADER.replace(kind, __next__=followed)

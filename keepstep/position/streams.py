@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import islice
 from typing import Any
 
@@ -18,9 +18,8 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from keepstep.frameworks.arrays import is_a
-from keepstep.frameworks.internals import require
-from keepstep.frameworks.patching import replaced
 from keepstep.frameworks.plain import random_state, set_random_state
+from keepstep.patches.data import STREAM_POSITION, STREAM_SHUFFLE
 from keepstep.position.checksums import checksum_of
 from keepstep.position.memory import memory_of
 from keepstep.rank.progress import PROGRESS
@@ -42,11 +41,16 @@ DIFFERS = (
 
 def has_exact_state(dataset: Any) -> bool:
     """Whether the dataset's own ``state_dict`` covers all of its operations."""
-    return _kinds(dataset) <= _SEEKING
+    return STREAM_POSITION.fits(IterableDataset=dataset) and _kinds(dataset) <= _SEEKING
 
 
 def can_seek(dataset: Any) -> bool:
     """Whether an ``ExactStream`` can seek in the dataset's operations."""
+    if not STREAM_POSITION.fits(IterableDataset=dataset):
+        return False
+    shuffles = [each for each in _operations(dataset) if type(each).__name__ == "BufferShuffledExamplesIterable"]
+    if not all(STREAM_SHUFFLE.fits(BufferShuffledExamplesIterable=each) for each in shuffles):
+        return False
     knows_shuffles = sys.modules["datasets"].__version__.startswith(_KNOWN_SHUFFLES)
     return _kinds(dataset) <= (_SEEKING | _SHUFFLING if knows_shuffles else _SEEKING)
 
@@ -131,27 +135,21 @@ def _samples_from(dataset: Any, state: Any) -> Iterator[Any]:
 
         operations = with_seeking_shuffles(operations)
     # Later passes must not begin there too.
-    with replaced(dataset, _ex_iterable=operations, _starting_state_dict=state), _loading_only_own_shards(dataset):
+    with STREAM_POSITION.swap(dataset, _ex_iterable=operations, _starting_state_dict=state), _loading_only_own_shards(dataset):
         samples = iter(dataset)
         first = list(islice(samples, 1))
     yield from first
     yield from samples
 
 
-@contextmanager
-def _loading_only_own_shards(dataset: Any) -> Iterator[None]:
+def _loading_only_own_shards(dataset: Any) -> AbstractContextManager[Any]:
     """A worker loads its state twice, first into the operations of all workers' shards. With interleaved shards, that raises."""
 
-    def prepare(*args: Any, **options: Any) -> Any:
-        with replaced(dataset, _starting_state_dict=None):
-            return type(dataset)._prepare_ex_iterable_for_iteration(dataset, *args, **options)
+    def prepare(original: Any, /, *args: Any, **options: Any) -> Any:
+        with STREAM_POSITION.swap(dataset, _starting_state_dict=None):
+            return original(*args, **options)
 
-    if get_worker_info():
-        dataset._prepare_ex_iterable_for_iteration = prepare
-    try:
-        yield
-    finally:
-        vars(dataset).pop("_prepare_ex_iterable_for_iteration", None)
+    return STREAM_POSITION.wrap(dataset, _prepare_ex_iterable_for_iteration=prepare) if get_worker_info() else nullcontext()
 
 
 def _discard(samples: Iterator[Any], count: int) -> None:
@@ -172,7 +170,6 @@ def _kinds(dataset: Any) -> set[str]:
 
 
 def _operations(dataset: Any) -> Iterator[Any]:
-    require("datasets", IterableDataset=dataset)
     operation = dataset._ex_iterable
     while operation is not None:
         yield operation

@@ -130,6 +130,14 @@ class Session:
         if counting := sys.modules.get(COUNTING):
             counting.stop_counting()
 
+    def abandon_stage(self) -> bool:
+        """Drop a stage whose state cannot be saved, and return True. Refuse if the job has any saved state."""
+        if self.environment.restore or self.stages.has_others or self.snapshots.newest_step:
+            return False
+        self._hand_over()
+        self._new_stage(self.stage.job_steps)
+        return True
+
     def _hand_over(self) -> None:
         self.snapshots.background.close()
         writer, self.snapshots.writer = self.snapshots.writer, None

@@ -139,7 +139,7 @@ def test_lightning_reads_only_intact_shards(launcher: Warm, shm: Path, tmp_path:
 @pytest.mark.parametrize("use_cpu", ["true", "false"])
 def test_the_trainer_on_cpus_names_the_patch(launcher: Warm, shm: Path, tmp_path: Path, use_cpu: str) -> None:
     runs = ShardedRuns(launcher, shm, tmp_path, "train_sharded_trainers.py")
-    runs.run("transformers zero2 unpatched", code=1, ACCELERATE_USE_CPU=use_cpu)
+    runs.run("transformers zero2 unpatched", code=1, KEEPSTEP_MIN_PROTECTION="snapshots", ACCELERATE_USE_CPU=use_cpu)
     assert "need a patch of accelerate" in launcher.text(0)
 
 

@@ -16,7 +16,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from transformers import BertTokenizer
 from trl import pack_dataset
 
-from keepstep.position.streams import ExactStream
+from keepstep.position.streams import ExactStream, can_seek
 from keepstep.rank.restoring import indivisible
 from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
 
@@ -151,3 +151,14 @@ def test_a_bare_stream_gets_a_warning_and_refuses_a_resize(shm: Path, stream: An
     plain_run(shm).restore(data=stream)
     assert "leaves out buffered samples" in note_texts(shm, "StateNotSaved")
     assert "would skip or repeat samples" in str(indivisible({"data": stream}))
+
+
+def test_a_version_without_our_names_gets_a_warning(shm: Path) -> None:
+    stream = datasets.Dataset.from_dict({"n": range(8)}).to_iterable_dataset()
+    assert can_seek(stream)
+    del stream._starting_state_dict
+    assert not can_seek(stream)
+    loader = StatefulDataLoader(range(8))
+    del loader._initial_iter_for_state_dict
+    plain_run(shm).restore(rows=loader, stream=StatefulDataLoader(stream))
+    assert note_texts(shm, "StateNotSaved").count("with this version of torchdata or datasets") == 2

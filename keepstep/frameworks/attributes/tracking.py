@@ -12,6 +12,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import Any
 
 from keepstep.frameworks.attributes.allowlist import Allowlist
@@ -27,7 +28,7 @@ from keepstep.frameworks.attributes.kinds import (
     set_field,
 )
 from keepstep.frameworks.attributes.values import LOAD_ERRORS, Known, Loader, Node, NotAllowed, Saver, Unsaved
-from keepstep.frameworks.attributes.watches import Fields, Watch, Watcher
+from keepstep.frameworks.attributes.watches import WATCHED_ITEMS, Fields, Watch, Watcher
 from keepstep.frameworks.model_files import SOURCES, SUFFIXES, Move, copy_named_file, describe_loss, location
 from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.reasons import EventReason
@@ -77,12 +78,22 @@ class Attributes:
             for key, each, managed in _holders(name, owner):
                 self._owners[key] = Fields(each, watcher, 0, weights=False, skipped=_skipped(each) | managed)
                 self._owners[key].locked = _keras_paths(each) | _trainer_constants(each)
+        self._name_keys()
         self._files = {path for name in owners.keys() & self._owners.keys() for path in _constant_files(self._owners[name])}
         stateful = {name: owner for name, owner in owners.items() if has_state_dict(owner)}
         self._with_state = {name for name, owner in stateful.items() if package_of(type(owner).state_dict) not in TRAINERS}
         in_parts = set(map(id, parts.values()))
         saved_elsewhere = {name for name, owner in stateful.items() if id(owner) in in_parts or hasattr(owner, "state_key")}
         self._asked = self._with_state - saved_elsewhere
+
+    def _name_keys(self) -> None:
+        """Name the objects that dicts may use as keys. Attributes come first: a restart may skip the work that has filled a dict."""
+        held = [found for name, owner in self._owners.items() for found in _held_values(name, owner)]
+        for path, value in held:
+            self._known.add_key(path, value)
+        for path, value in held:
+            for index, key in enumerate(islice(value, WATCHED_ITEMS)) if isinstance(value, dict) else ():
+                self._known.add_key(f"{path}#{index}", key)
 
     def keep_changes(self, earlier: Attributes, changes: Mapping[str, Any]) -> None:
         """Also save ``changes``, a result of ``earlier.state_dict()``. Use it for work before training that a restart leaves out."""
@@ -221,6 +232,13 @@ def _holders(name: str, owner: Any) -> Iterator[tuple[str, Any, frozenset[str]]]
         yield from users_modules(name, owner)
     elif package_of(type(owner)) not in (*TRAINERS, "keepstep"):
         yield name, owner, frozenset()
+
+
+def _held_values(path: str, parent: Fields) -> Iterator[tuple[str, Any]]:
+    for key, watch in parent.watches.items():
+        yield f"{path}.{key}", watch.value
+        if isinstance(watch, Fields):
+            yield from _held_values(f"{path}.{key}", watch)
 
 
 def _skipped(owner: Any) -> frozenset[str]:

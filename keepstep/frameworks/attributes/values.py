@@ -75,6 +75,15 @@ class Known:
         self._names = {id(value): name for name, value in self.objects.items() if type(value) not in SCALARS}
         self._views = {place: name for name, value in self.objects.items() if (place := _place(value))}
         self.modules = {name: value for name, value in self.objects.items() if is_module(value)}
+        self.keys: dict[str, Any] = {}  # see ``add_key``
+        self.key_names: dict[int, str] = {}
+
+    def add_key(self, name: str, value: Any) -> None:
+        """Note an object that the script has built. If dicts find it by its identity, a copy could not replace it as their key."""
+        kind: Any = type(value)
+        if kind.__hash__ is object.__hash__ and kind not in SCALARS and not isinstance(value, FUNCTIONS) and id(value) not in self._names:
+            self.keys[name] = value
+            self.key_names.setdefault(id(value), name)
 
     def reference(self, value: Any) -> Node | None:
         """Return a node if the value is one of the objects, or shares the memory of a weight as the entries of a ``state_dict`` do."""
@@ -147,7 +156,7 @@ class Saver:
     def items(self, value: Any, path: str, depth: int = 0) -> Node:
         """Return the contents of a container; for a dict, its keys and then its values. Raises Unsaved."""
         if isinstance(value, dict):
-            return {"pairs": [self.items(list(value), f"{path}#", depth), self.items(list(value.values()), path, depth)]}
+            return {"pairs": [self._keys(value, f"{path}#", depth), self.items(list(value.values()), path, depth)]}
         items, kinds = list(value), set(map(type, value))
         if kinds <= SCALARS:
             self.files.update(item for item in (items if str in kinds else ()) if type(item) is str and item.endswith(SUFFIXES))
@@ -158,6 +167,12 @@ class Saver:
             if is_torch(items[0]) and {(item.shape, item.dtype, item.device) for item in items} == {((), items[0].dtype, items[0].device)}:
                 return {"stack": _array(sys.modules["torch"].stack(items).detach())}
         return {"nodes": [self.save(item, f"{path}.{i}", depth) for i, item in enumerate(items)]}
+
+    def _keys(self, value: dict[Any, Any], path: str, depth: int) -> Node:
+        names = self._known.key_names
+        if names.keys().isdisjoint(map(id, value)):
+            return self.items(list(value), path, depth)
+        return {"keys": [names.get(id(key)) or self.save(key, f"{path}.{i}", depth) for i, key in enumerate(value)]}
 
     def _container(self, value: Any, path: str, depth: int) -> Node:
         option = value.maxlen if isinstance(value, deque) else value.default_factory if isinstance(value, defaultdict) else None
@@ -287,7 +302,7 @@ class Loader:
     def items(self, node: Node, path: str) -> list[Any]:
         """Return the contents of a container; for a dict, its pairs."""
         if "pairs" in node:
-            return list(zip(self.items(node["pairs"][0], f"{path}#"), self.items(node["pairs"][1], path), strict=True))
+            return list(zip(self._keys(node["pairs"][0], f"{path}#"), self.items(node["pairs"][1], path), strict=True))
         if "stack" in node:
             stack = self.load(node["stack"], path)
             if stack.ndim != 1:  # an empty array may have any number of rows
@@ -296,6 +311,11 @@ class Loader:
         if "values" in node:
             return [self._move.relocated(item) if type(item) is str else item for item in node["values"]]
         return [self.load(item, f"{path}.{i}") for i, item in enumerate(node["nodes"])]
+
+    def _keys(self, node: Node, path: str) -> list[Any]:
+        if "keys" not in node:
+            return self.items(node, path)
+        return [self._known.keys[key] if type(key) is str else self.load(key, f"{path}.{i}") for i, key in enumerate(node["keys"])]
 
     def _container(self, body: Node, path: str) -> Any:
         kind = _find_allowed(body["class"], self._allowlist.may_build)

@@ -14,16 +14,9 @@ _added: WeakSet[Any] = WeakSet()
 
 
 def hook_transformers(module: Any) -> None:
-    original = module.Trainer.train
+    from keepstep.frameworks.trainers.transformers_entry import install  # it imports this module
 
-    @wraps(original)
-    def train(self: Any, resume_from_checkpoint: Any = None, *args: Any, **options: Any) -> Any:
-        from keepstep.transformers import KeepStep, checkpoint_to_load
-
-        self.callback_handler.callbacks = with_one(KeepStep, self.callback_handler.callbacks)
-        return original(self, checkpoint_to_load(resume_from_checkpoint, self.args.output_dir), *args, **options)
-
-    module.Trainer.train = train
+    install(module)
 
 
 def hook_lightning(module: Any) -> None:

@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
-from keepstep.frameworks.internals import require
 from keepstep.frameworks.trainers.replay import DataPosition, private_worker_seeds
+from keepstep.patches.data import PREPARED_LOADER
 from keepstep.position.feed import EARLY, REMEMBERED_AFTER, Feed
+from keepstep.snapshot.tree import StateError
 
 if TYPE_CHECKING:
     from keepstep.run import Run
@@ -18,7 +19,10 @@ class PreparedPosition:
     """Becomes the loader's ``keepstep_position``, and takes over its passes and its state."""
 
     def __init__(self, run: Run, loader: Any) -> None:
-        require("accelerate", DataLoaderAdapter=loader)
+        if not PREPARED_LOADER.fits(DataLoaderAdapter=loader):
+            raise StateError(
+                "restore: KeepStep cannot follow a loader of this version of accelerate. Use 1.6 or newer, and the newest KeepStep"
+            )
         self._loader, self._start, self._data = loader, _patch(type(loader)), DataPosition(run)
         self.feed = Feed(lambda _: None)  # ``Feeds`` gives it a voice
         self._states: dict[int, dict[str, Any]] = {}  # after each batch that a prefetcher may hold
@@ -83,5 +87,6 @@ def _patch(kind: Any) -> Callable[[Any], Iterator[Any]]:
         position = vars(loader).get("keepstep_position")
         return start(loader) if position is None else position.batches()
 
-    vars(followed)["original"], kind.__iter__ = start, followed
+    vars(followed)["original"] = start
+    PREPARED_LOADER.replace(kind, __iter__=followed)
     return start

@@ -11,7 +11,7 @@ import random
 import sys
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from copy import deepcopy
 from functools import partial
 from itertools import islice
@@ -22,13 +22,13 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.frameworks.arrays import is_a
-from keepstep.frameworks.internals import require
 from keepstep.frameworks.model_files import SOURCES
-from keepstep.frameworks.patching import patched, replaced
 from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.frameworks.plain import is_generator, load_into, random_state, set_random_state, state_of
 from keepstep.frameworks.pytorch.device import CPU, device_random_state, set_device_random_state
 from keepstep.frameworks.trainers.seeking import Anchor, Seeker, dataset_state, has_position, lasting_dataset
+from keepstep.patches.data import PREPARED_LOADER, SKIP_BATCHES, STATEFUL_LOADER, WORKER_SEEDS
+from keepstep.patches.patch import Patch
 from keepstep.position.sources import DISPATCHER, LOADER, PREPARED
 from keepstep.reasons import EventReason
 
@@ -107,16 +107,14 @@ class DataPosition:
             yield first.pop()
             yield from numbered
 
-    def _skipping(self, loaders: Sequence[Any]) -> AbstractContextManager[None]:
+    def _skipping(self, loaders: Sequence[Any]) -> AbstractContextManager[Any]:
         """Make a single loader of a known kind leave out used batches, if it starts in this context. Other loaders have to read them."""
         outer = loaders[0]
-        loader = outer.base_dataloader if _iterates_as(outer, *PREPARED) and not outer.skip_batches else outer
-        known = len(loaders) == 1 and _iterates_as(loader, "torch.utils.data.dataloader.DataLoader", LOADER)
+        loader = outer.base_dataloader if _is_known_wrapper(outer) else outer
+        known = len(loaders) == 1 and _is_known_loader(loader)
         self.skipped = max(0, self.taken - RELOADED) if known else 0
-        if known and is_a(loader, LOADER):
-            require("torchdata", StatefulDataLoader=loader)
-            if loader._initial_iter_for_state_dict:  # that iterator began without us
-                loader.load_state_dict({})
+        if known and is_a(loader, LOADER) and loader._initial_iter_for_state_dict:  # that iterator began without us
+            loader.load_state_dict({})
         if not known or is_a(outer, DISPATCHER) or not _has_indices(loader):
             if any(getattr(each, "persistent_workers", False) for each in loaders):
                 warn_lost(self._run, "the random state of persistent loader workers", "Turn off persistent workers if they use it")
@@ -125,19 +123,18 @@ class DataPosition:
             warn_lost(
                 self._run, f"each loader worker's copy of {path}", "If batches draw from it, use the global random generators instead"
             )
-        return replaced(loader, batch_sampler=_Sampler(loader.batch_sampler, self, loader.num_workers > 0))
+        return SKIP_BATCHES.swap(loader, batch_sampler=_Sampler(loader.batch_sampler, self, loader.num_workers > 0))
 
-    def _seeking(self, outer: Any, loader: Any) -> AbstractContextManager[None]:
+    def _seeking(self, outer: Any, loader: Any) -> AbstractContextManager[Any]:
         kept = 0
         if is_a(outer, DISPATCHER):  # rank 0 reads for all ranks, and fills up the epoch's last batch from the first one
-            require("accelerate", DataLoaderDispatcher=outer)
             if outer.state.process_index:
                 return nullcontext()
-            kept = self._joined = 1 if outer.split_batches or outer.submesh_tp else outer.state.num_processes
+            kept = self._joined = 1 if outer.split_batches or getattr(outer, "submesh_tp", None) else outer.state.num_processes
         seeks = has_position(loader) and not (loader.num_workers and any(_generators(loader.collate_fn, "")))
         batches = partial(self._seeker.batches, seeks=seeks, skipped=self.skipped * self._joined, kept=kept)
         kind = next(kind for kind in type(loader).__mro__ if "__iter__" in vars(kind))
-        return patched(kind, "__iter__", lambda start: lambda each: batches(each, start) if each is loader else start(each))
+        return SKIP_BATCHES.wrap(kind, __iter__=lambda start, each: batches(each, start) if each is loader else start(each))
 
     def _anchor(self) -> Anchor | None:
         return self._seeker.advance((self.taken - RELOADED) * self._joined)
@@ -195,6 +192,18 @@ class DataPosition:
         self._seeker, self._dataset, self._began_with = Seeker(state.get("anchor"), self._is_imported), None, state.get("dataset")
 
 
+def _is_known_wrapper(loader: Any) -> bool:
+    if is_a(loader, DISPATCHER) and not PREPARED_LOADER.fits(DataLoaderDispatcher=loader):
+        return False
+    return _iterates_as(loader, *PREPARED) and PREPARED_LOADER.fits(DataLoaderAdapter=loader) and not loader.skip_batches
+
+
+def _is_known_loader(loader: Any) -> bool:
+    if is_a(loader, LOADER) and not STATEFUL_LOADER.fits(StatefulDataLoader=loader):
+        return False
+    return _iterates_as(loader, "torch.utils.data.dataloader.DataLoader", LOADER) and SKIP_BATCHES.fits(DataLoader=loader)
+
+
 def _iterates_as(loader: Any, *names: str) -> bool:
     """Whether the loader has the ``__iter__`` of one of these classes."""
     kinds = (kind for kind in type(loader).__mro__ if f"{kind.__module__}.{kind.__name__}" in names)
@@ -246,40 +255,37 @@ def _seed_worker(indices: Any, seed: list[int]) -> Any:
 
 
 @contextmanager
-def _patched_loaders(name: str, wrap: Any) -> Iterator[None]:
+def _patched_loaders(patch: Patch, **wrappers: Any) -> Iterator[None]:
     """Wrap a method of DataLoader, and torchdata's version too."""
     stateful = getattr(sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", None)
-    with patched(DataLoader, name, wrap), patched(stateful, name, wrap):
+    with ExitStack() as undo:
+        for kind in filter(None, (DataLoader, stateful)):
+            undo.enter_context(patch.wrap(kind, **wrappers))
         yield
 
 
-def idle_loaders() -> AbstractContextManager[None]:
+def idle_loaders() -> AbstractContextManager[Any]:
     """Make loaders yield nothing, and drop a state that they have loaded: our position counts from the start of the epoch."""
 
-    def idle(loader: Any) -> Iterator[Any]:
+    def idle(_: Any, loader: Any) -> Iterator[Any]:
         if is_a(loader, LOADER):
             loader.next_iter_state = None
         return iter(())
 
-    return _patched_loaders("__iter__", lambda _: idle)
+    return _patched_loaders(SKIP_BATCHES, __iter__=idle)
 
 
-def private_worker_seeds() -> AbstractContextManager[None]:
+def private_worker_seeds() -> AbstractContextManager[Any]:
     """Give loaders with persistent workers their own generator. They draw one seed per process, so a restart would draw one too many."""
 
-    def wrap(start: Any) -> Any:
-        def get_iterator(loader: Any) -> Any:
-            generator = loader.generator
-            if loader.persistent_workers:
-                loader.generator = torch.Generator().manual_seed((generator or torch.default_generator).initial_seed())
-            try:
-                return start(loader)
-            finally:
-                loader.generator = generator
+    def get_iterator(start: Any, loader: Any) -> Any:
+        if not loader.persistent_workers:
+            return start(loader)
+        generator = torch.Generator().manual_seed((loader.generator or torch.default_generator).initial_seed())
+        with WORKER_SEEDS.swap(loader, generator=generator):
+            return start(loader)
 
-        return get_iterator
-
-    return _patched_loaders("_get_iterator", wrap)
+    return _patched_loaders(WORKER_SEEDS, _get_iterator=get_iterator)
 
 
 def warn_lost(run: Run, lost: str, remedy: str) -> None:

@@ -17,8 +17,8 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from keepstep.frameworks.arrays import is_a
-from keepstep.frameworks.patching import replaced
 from keepstep.frameworks.pickle_guard import restrict_pickle
+from keepstep.patches.data import SKIP_BATCHES
 from keepstep.position.draws import global_generators, has_drawn
 from keepstep.position.sources import LOADER, PREPARED, STREAM, holds_inexact_stream
 from keepstep.position.streams import ExactStream, can_seek, starts_over
@@ -31,7 +31,7 @@ Start = Callable[[Any], Iterator[Any]]  # a loader's ``__iter__``
 
 def has_position(loader: Any) -> bool:
     dataset = loader.dataset
-    if loader.persistent_workers or not loader.in_order or not isinstance(dataset, IterableDataset):
+    if loader.persistent_workers or not getattr(loader, "in_order", True) or not isinstance(dataset, IterableDataset):
         return False
     if is_a(dataset, STREAM):
         return can_seek(dataset)
@@ -41,7 +41,7 @@ def has_position(loader: Any) -> bool:
 
 def lasting_dataset(loader: Any) -> Any:
     """Return the dataset of a StatefulDataLoader if its state may carry over to the next epoch. Else return None."""
-    loader = loader.base_dataloader if is_a(loader, *PREPARED) else loader
+    loader = getattr(loader, "base_dataloader", loader) if is_a(loader, *PREPARED) else loader
     has_state = is_a(loader, LOADER) and not loader.num_workers and hasattr(loader.dataset, "state_dict")
     # A stream of ``datasets`` would begin each later pass at a loaded state.
     if has_state and not any(is_a(each, STREAM) for each in (loader.dataset, *getattr(loader.dataset, "__dict__", {}).values())):
@@ -85,7 +85,7 @@ class Seeker:
         begin = partial(collate.begin, deepcopy(anchor[1]))
         if not loader.num_workers:
             begin(None, 0)
-        with replaced(loader, dataset=dataset, collate_fn=collate, worker_init_fn=partial(begin, loader.worker_init_fn)):
+        with SKIP_BATCHES.swap(loader, dataset=dataset, collate_fn=collate, worker_init_fn=partial(begin, loader.worker_init_fn)):
             return self._anchored(start(loader), anchor[0], list(anchor[1]))
 
     def _anchored(self, reported: Iterator[Any], first: int, states: list[Any]) -> Iterator[Any]:

@@ -38,14 +38,19 @@ def in_job() -> bool:
     return read_environment().shm is not None
 
 
-def replaces_checkpoint(checkpoint: object) -> bool:
-    """Return whether KeepStep has a state for the training that is about to begin. If so, the trainer must skip its own checkpoint."""
+def has_saved_state() -> bool:
+    """Return whether KeepStep has a state for the training that is about to begin."""
     if read_environment().restore is None:
         return False
     run = current_or_start("pytorch")
     run._session.end_stage()
-    _skipped[:] = [checkpoint] if run.steps else []
-    if _skipped and run.rank == 0:
+    return run.steps > 0
+
+
+def replaces_checkpoint(checkpoint: object) -> bool:
+    """Return ``has_saved_state()``. If so, the trainer must skip its own checkpoint."""
+    _skipped[:] = [checkpoint] if has_saved_state() else []
+    if _skipped and read_environment().place.rank == 0:
         print(f"keepstep: Training resumes from KeepStep's state, so the trainer skips its checkpoint in {checkpoint}", flush=True)
     return bool(_skipped)
 
@@ -131,12 +136,14 @@ class Training:
         """Return the objects whose plain attributes are saved."""
         raise NotImplementedError
 
-    def validate_first(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> None:
+    def validate_first(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Call the validation that precedes training, except after a restart: a callback would take the untrained model for the best."""
-        if not self.run.steps:
-            attributes = Attributes(by_class(self.owners()), {}, lambda *_: None)
-            method(*args, **options)
-            self._first_validation = attributes, attributes.state_dict()
+        if self.run.steps:
+            return None
+        attributes = Attributes(by_class(self.owners()), {}, lambda *_: None)
+        result = method(*args, **options)
+        self._first_validation = attributes, attributes.state_dict()
+        return result
 
     def track_attributes(self, parts: Mapping[str, Any]) -> None:
         """Save the attributes that change from now on. Call it after the hooks for the start of training, and before ``restore``."""

@@ -30,6 +30,7 @@ class Script:
     job: str = ""
     framework: str = "pytorch"
     source_folders: list[str] | None = None
+    min_protection: str = "none"
 
     def run(self, args: str, ranks: int = 1, after: int = 0, code: int = 0, in_job: bool = True) -> list[dict[str, str]]:
         """Run from the snapshot of step ``after``, or from scratch."""
@@ -39,6 +40,7 @@ class Script:
         restore = {"step": after, "source": "memory", "staged": None, "source_folders": self.source_folders} if after else None
         variables = {"OUT": str(self.out), "TORCHELASTIC_RUN_ID": self.job or "test", "KEEPSTEP_FRAMEWORK": self.framework}
         variables |= {"KEEPSTEP_JOB_ID": self.job, "KEEPSTEP_CHECKPOINT_DIR": str(self.out)} if self.job else {}
+        variables["KEEPSTEP_MIN_PROTECTION"] = self.min_protection
         return self.launcher.run(self.shm if in_job else None, ranks, f"train_trainers.py {args}", [code] * ranks, restore, **variables)
 
     def warnings(self) -> str:
@@ -231,7 +233,7 @@ def test_another_number_of_ranks_is_refused(script: Script, library: str) -> Non
     ],
 )
 def test_refused(script: Script, library: str, option: str, ranks: int, error: str) -> None:
-    script.run(f"{library} {option}", ranks, code=1)
+    replace(script, min_protection="snapshots").run(f"{library} {option}", ranks, code=1)
     assert error in script.launcher.text(0)
 
 

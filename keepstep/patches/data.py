@@ -1,0 +1,43 @@
+"""Patches that follow the position in the training data: DataLoader, torchdata, accelerate, datasets, and the queues of prefetchers."""
+
+from __future__ import annotations
+
+from keepstep.patches.patch import Patch
+
+SKIP_BATCHES = Patch(
+    "torch.skip_batches",
+    "start a DataLoader in the middle of an epoch",
+    {"DataLoader": "__iter__ batch_sampler dataset collate_fn worker_init_fn"},
+)
+WORKER_SEEDS = Patch("torch.worker_seeds", "seed persistent loader workers alike after a restart", {"DataLoader": "_get_iterator"})
+STATEFUL_LOADER = Patch(
+    "torchdata.position",
+    "follow the position of a StatefulDataLoader",
+    {"StatefulDataLoader": "_get_iterator _iterator _initial_iter_for_state_dict next_iter_state", "iterator": "__next__ _num_yielded"},
+)
+PREPARED_LOADER = Patch(
+    "accelerate.position",
+    "follow the position of a loader from accelerator.prepare",
+    {
+        "DataLoaderAdapter": "base_dataloader skip_batches iteration end_of_dataloader gradient_state.dataloader_references",
+        "DataLoaderDispatcher": "split_batches state.num_processes state.process_index",
+    },
+)
+STREAM_POSITION = Patch(
+    "datasets.position",
+    "seek in a streaming dataset",
+    {"IterableDataset": "state_dict _ex_iterable _starting_state_dict _prepare_ex_iterable_for_iteration"},
+)
+STREAM_SHUFFLE = Patch(
+    "datasets.shuffle",
+    "seek in the shuffle of a streaming dataset",
+    {
+        "BufferShuffledExamplesIterable": """ex_iterable buffer_size generator shift_rngs shuffle_data_sources shard_data_sources
+            iter_arrow _init_state_dict _state_dict"""
+    },
+)
+PREFETCH_QUEUES = Patch(
+    "queue.prefetching",
+    "see which batch a prefetching thread has handed over",
+    {"Queue": "_put _get", "Future": "set_result result"},
+)

@@ -1,0 +1,33 @@
+"""Patches of the Hugging Face Trainer."""
+
+from __future__ import annotations
+
+from keepstep.patches.patch import Patch
+
+# Only later versions have these. KeepStep uses each one where it exists.
+EPOCH_METHOD = "_run_epoch"
+FIRST_STEP = "_initial_global_step"
+
+ENTRY = Patch(
+    "transformers.entry",
+    "notice that a Trainer begins to train",
+    {"module": "Trainer.train CallbackHandler.call_event CallbackHandler.on_train_begin"},
+)
+LOOP = Patch(
+    "transformers.loop",
+    "resume the Trainer's loop at the saved batch",
+    {
+        "module": "skip_first_batches TrainerState.load_from_json TrainerState.best_global_step",
+        "Trainer": """set_initial_training_values get_batch_samples(epoch_iterator, num_batches) training_step evaluate predict
+            _inner_training_loop _maybe_log_save_evaluate(tr_loss)""",
+        "trainer": "_total_loss_scalar _globalstep_last_logged current_flos",  # once training has begun
+        "transformers/trainer.py": f"{EPOCH_METHOD} {FIRST_STEP}",
+    },
+)
+OWN_CHECKPOINTS = Patch("transformers.own_checkpoints", "tell this job's checkpoints from others", {"Trainer": "save_model"})
+OUTPUT_DIR = Patch(
+    "transformers.output_dir",
+    "let a restarted script accept the files that it left in output_dir",
+    {"TrainingArguments": "__post_init__"},
+    optional=True,
+)
