@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakSet
 
-import keras
 import tensorflow as tf
 
 from keepstep.data import Batches
@@ -58,16 +57,8 @@ def _fits_of(run: Run) -> _Fits:
     return fits
 
 
-class _Callback(keras.callbacks.Callback):  # type: ignore[misc]
+class _Callback(*(package.callbacks.Callback for package in legacy_keras.PACKAGES)):  # type: ignore[misc]
     """A Keras 3 callback that tf_keras accepts too."""
-
-    def _implements_train_batch_hooks(self) -> bool:
-        return True
-
-    def _implements_test_batch_hooks(self) -> bool:
-        return False
-
-    _implements_predict_batch_hooks = _implements_test_batch_hooks
 
 
 class KeepStep(_Callback):
@@ -86,6 +77,7 @@ class KeepStep(_Callback):
         self._named = parts
         self._data: Batches | None = None
         self._list: Any = None  # keras.callbacks.CallbackList of this fit
+        self._history: Any = None
         self._all: list[Any] = []  # its callbacks
         self._others = Attributes({}, {}, run._session.warn)
         self._whole_fit = self._others  # also has what ``on_train_begin`` creates, because a skipped fit does not call it
@@ -101,6 +93,7 @@ class KeepStep(_Callback):
     def set_model(self, model: Any) -> None:
         """Move to the end of the callback list, and put a helper at its start. Keras calls this once the list is complete."""
         super().set_model(model)
+        self._history = getattr(model, "history", None)
         frame = sys._getframe(1)
         while frame.f_back is not None and not isinstance(frame.f_locals.get("self"), _LISTS):
             frame = frame.f_back
@@ -166,7 +159,7 @@ class KeepStep(_Callback):
             self._restore_again(self._saved)
         if self._first_epoch is not None and legacy_keras.is_layer(self.model):
             legacy_keras.start_at_epoch(self.model, self._first_epoch)
-            self.model.history = self._list._history  # ``fit`` returns it, even if no epoch is left
+            self.model.history = self._history  # ``fit`` returns it, even if no epoch is left
         elif self._first_epoch is not None:
             # Keras reads this after the callbacks ran. BackupAndRestore sets it too; the last callback wins.
             self.model._initial_epoch = self._first_epoch

@@ -10,6 +10,7 @@ from typing import Any
 from keepstep.snapshot.tree import is_torch
 
 SAMPLED = 64
+NNX_CLASSES = ("flax.nnx.Pytree", "flax.nnx.Object")  # the base class, and its older name
 
 
 def is_a(value: Any, *names: str) -> bool:
@@ -29,7 +30,8 @@ def is_variable(value: Any) -> bool:
 
 
 def is_jax(value: Any) -> bool:
-    return is_a(value, "jax._src.array.ArrayImpl", "jax._src.random.prng.PRNGKeyArray")
+    array = getattr(sys.modules.get("jax"), "Array", None)
+    return array is not None and issubclass(type(value), array) and not is_a(value, "jax.core.Tracer")
 
 
 def is_number(value: Any) -> bool:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from keepstep.patches.pytorch import FP32_STUDY
+from keepstep.patches.tensorflow import DROPOUT_MASKS, FULL_PRECISION
 
 UNCHANGED = (
     "KeepStep found no autocast or Keras policy to turn off in the first step, so both runs use the same precision. "
@@ -45,30 +46,29 @@ def _torch_fp32(torch: Any) -> None:
 
 def _keras_fp32(keras: Any) -> None:
     policies = keras.mixed_precision
-    parse = policies.Policy._parse_name
 
-    def parse_as_fp32(policy: Any, name: str) -> Any:
-        if name.endswith("float16"):
+    def create_as_fp32(create: Any, policy: Any, name: Any = None) -> None:
+        if isinstance(name, str) and name.endswith("float16"):
             switches.add("policy")
             name = "float32"
-        return parse(policy, name)
+        create(policy, name)
 
-    policies.Policy._parse_name = parse_as_fp32
+    FULL_PRECISION.wrap(policies.Policy, __init__=create_as_fp32)
     policies.set_global_policy(policies.global_policy().name)  # the script may have set it already
 
 
 def _dropout_in_fp32(tf: Any) -> None:
     """Give both runs the same dropout masks. TensorFlow's random numbers depend on their data type."""
-    operations: Any = sys.modules["tensorflow.python.ops.nn_ops"]
-    dropout = operations._dropout
 
-    def same_masks(x: Any, rate: Any, **options: Any) -> Any:
+    def same_masks(dropout: Any, x: Any, rate: Any, *args: Any, **options: Any) -> Any:
         if getattr(x, "dtype", None) not in (tf.float16, tf.bfloat16):
-            return dropout(x, rate, **options)
+            return dropout(x, rate, *args, **options)
         rate = tf.cast(rate, tf.float32) if tf.is_tensor(rate) else rate
-        return tf.cast(dropout(tf.cast(x, tf.float32), rate, **options), x.dtype)
+        return tf.cast(dropout(tf.cast(x, tf.float32), rate, *args, **options), x.dtype)
 
-    operations._dropout = same_masks
+    for nn in {tf.nn, tf.compat.v2.nn}:  # tf_keras uses the second
+        DROPOUT_MASKS.wrap(nn, dropout=same_masks)
+        DROPOUT_MASKS.wrap(nn.experimental, stateless_dropout=same_masks, general_dropout=same_masks)
 
 
 # Both tables are by module name.

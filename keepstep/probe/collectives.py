@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from importlib import import_module
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -81,5 +82,6 @@ def _jax(values: Any) -> Prepared:
 
     mesh, split, local = Mesh(jax.devices(), "all"), PartitionSpec("all"), jax.local_device_count()
     copies = jax.make_array_from_process_local_data(NamedSharding(mesh, split), np.tile(values / local, local))
-    summed = jax.jit(jax.shard_map(partial(jax.lax.psum, axis_name="all"), mesh=mesh, in_specs=split, out_specs=PartitionSpec()))
+    shard_map = getattr(jax, "shard_map", None) or import_module("jax.experimental.shard_map").shard_map
+    summed = jax.jit(shard_map(partial(jax.lax.psum, axis_name="all"), mesh=mesh, in_specs=split, out_specs=PartitionSpec()))
     return Prepared(lambda: summed(copies).block_until_ready(), np.asarray)

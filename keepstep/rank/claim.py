@@ -53,7 +53,7 @@ def claim(environment: RankConfig, env: Mapping[str, str] = os.environ) -> None:
 
 def has_joined() -> bool:
     """Whether this process has called ``keepstep.start`` or joined a process group."""
-    jax_has = getattr(sys.modules.get("jax.distributed"), "is_initialized", bool)()
+    jax_has = getattr(sys.modules.get("keepstep.frameworks.jax.group"), "has_joined", bool)()
     return _held is not None or _process_group() is not None or bool(jax_has)
 
 

@@ -28,7 +28,7 @@ _LOGS = re.compile("meter(?<!parameter)|logg|timer|timing|progress|cache|metric|
 _GENERATORS = ("random.Random", "numpy.random.Generator", "numpy.random.RandomState", "torch.Generator")
 _WRAPPERS = {"enumerate", "zip", "map", "filter", "cycle", "islice", "chain"}
 _MODULE_FIELDS = ("_parameters", "_buffers", "_modules")
-_INTERNAL = {*_MODULE_FIELDS, "_non_persistent_buffers_set", "_train_counter", "_test_counter", "_predict_counter"}  # torch, tf_keras
+_INTERNAL = {*_MODULE_FIELDS, "_non_persistent_buffers_set"}
 _EMPTY = (str, bytes, bool, type(None), type, ModuleType)
 
 
@@ -153,12 +153,14 @@ class Walk:
             yield from self._iterator(place, value)
         elif kind.__module__.startswith("keepstep."):
             return
-        elif is_a(value, "flax.nnx.Pytree") or (kind.__module__.startswith("flax.") and "jax" in sys.modules):
-            for keys, leaf in sys.modules["jax"].tree.leaves_with_path(value):
+        elif is_a(value, *arrays.NNX_CLASSES) or (kind.__module__.startswith("flax.") and "jax" in sys.modules):
+            is_opaque = is_a(value, "flax.nnx.Object") and not is_a(value, "flax.nnx.Pytree")  # in older versions
+            tree = sys.modules["flax.nnx"].state(value) if is_opaque else value
+            for keys, leaf in sys.modules["jax"].tree.leaves_with_path(tree):
                 inner = place._replace(path=place.path + sys.modules["jax"].tree_util.keystr(keys))
                 self._kept.append(leaf)
                 if arrays.is_array(leaf):
-                    self._note(Kind.WEIGHT if is_a(value, "flax.nnx.Pytree") else Kind.ARRAY, inner, leaf, value)
+                    self._note(Kind.WEIGHT if is_a(value, *arrays.NNX_CLASSES) else Kind.ARRAY, inner, leaf, value)
         else:
             yield from self._object(place, value)
 
@@ -197,6 +199,9 @@ class Walk:
             fields = {
                 key: item for key, item in fields.items() if key in ("optimizer", "optim", "param_groups") or (files and key != "state")
             }
+        elif is_a(value, "tf_keras.Model"):  # its counters of batches are variables that it does not track
+            tracked = sys.modules["tensorflow"].train.TrackableView.children(value)
+            fields = {key: item for key, item in fields.items() if key in tracked or not arrays.is_variable(item)}
         elif is_source(value):
             fields = self._unsaved_of_loader(value, fields)
         elif "LRScheduler" in names or (hasattr(kind, "state_dict") and not files and not place.library):

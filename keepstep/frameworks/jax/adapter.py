@@ -12,20 +12,20 @@ import sys
 import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import jax
-from jax._src import profiler, xla_bridge
 
+from keepstep.frameworks.arrays import NNX_CLASSES, is_a
 from keepstep.frameworks.exposed import STEP_MARK, Event
 from keepstep.frameworks.jax import group as jax_group
 from keepstep.frameworks.jax import measuring
 from keepstep.frameworks.jax.arrays import array_of, fingerprint, is_on_all_ranks, node_of
 from keepstep.frameworks.jax.settings import JaxSettings
-from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import Plain, is_generator
+from keepstep.frameworks.profilers import stopping_before
+from keepstep.patches.jax import ARRAYS, JOIN, PROFILER
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.reasons import EventReason
 from keepstep.snapshot.own_state import OwnState
@@ -50,17 +50,19 @@ ROUNDING = 1e-3  # relative; two GPUs may compute the same value with different 
 class Jax(Plain):
     """The adapter for JAX. ``device`` and ``strategy`` are None, because the script creates its own mesh."""
 
-    may_profile = True
+    may_profile = hasattr(jax.profiler, "ProfileData")  # older versions cannot read a profile
 
     def __init__(self) -> None:
-        self.store = jax_group.CoordinationStore() if jax.distributed.is_initialized() else None
+        self.store = jax_group.CoordinationStore() if jax_group.has_joined() else None
         self._initial: dict[str, list[Callable[[], Any]]] = {}  # weak references to each part's arrays, until the first step
         self._finished: list[tuple[Any, list[Callable[[], Any]]]] = []  # each part, and its arrays after the last step
         self._resumed = False
 
     @classmethod
     def join(cls, environment: RankConfig) -> Jax:
-        if environment.place.world_size > 1 and not jax.distributed.is_initialized() and xla_bridge.backends_are_initialized():
+        JOIN.check(jax=jax)
+        ARRAYS.check(jax=jax)  # now, and not in the first restart
+        if environment.place.world_size > 1 and not jax_group.has_joined() and jax._src.xla_bridge.backends_are_initialized():
             raise RuntimeError("keepstep.start connects the devices of all ranks, so call it before jax.devices() and the first JAX array")
         jax_group.join()
         return cls()
@@ -140,9 +142,9 @@ class Jax(Plain):
         return {name: {path: getattr(leaf, "shape", ()) for path, leaf in leaves.items()} for name, leaves in trees.items()}
 
     @contextmanager
-    def trace(self, folder: Path, stop: Callable[[], None], options: Any = None) -> Iterator[None]:
-        wrap, tracing = partial(preceded, stop), jax.profiler.trace(folder, profiler_options=options)
-        with tracing, patched(jax.profiler, "start_trace", wrap), patched(profiler, "start_trace", wrap):
+    def trace(self, folder: Path, stop: Callable[[], None], **options: Any) -> Iterator[None]:
+        starts = [(jax.profiler, "start_trace"), (jax._src.profiler, "start_trace")]
+        with jax.profiler.trace(folder, **options), stopping_before(PROFILER, stop, starts):
             yield
 
     def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
@@ -153,7 +155,7 @@ class Jax(Plain):
         return bool(jax.process_count() > 1 or max(spans, default=jax.device_count()) > 1)
 
     def trace_operations(self, folder: Path, stop: Callable[[], None]) -> AbstractContextManager[object]:
-        return self.trace(folder, stop, measuring.without_python())
+        return self.trace(folder, stop, profiler_options=measuring.without_python())
 
     def step_mark(self) -> Any:
         return jax.profiler.TraceAnnotation(STEP_MARK)
@@ -173,7 +175,7 @@ def _is_live_replica(leaf: Any) -> bool:
 
 
 def _is_nnx(node: Any) -> bool:
-    return "flax.nnx" in sys.modules and isinstance(node, sys.modules["flax.nnx"].Pytree)
+    return is_a(node, *NNX_CLASSES)
 
 
 def _changes_in_place(part: Any) -> bool:
@@ -223,7 +225,9 @@ def _still_has(part: Any, references: Sequence[Callable[[], Any]]) -> bool:
 
 def _meshes(parts: Sequence[Any]) -> list[Any]:
     found = [getattr(getattr(leaf, "sharding", None), "mesh", None) for leaf in jax.tree.leaves(_pure(parts))]
-    return [mesh for mesh in dict.fromkeys([*found, jax.sharding.get_mesh()]) if isinstance(mesh, jax.sharding.Mesh)]
+    if hasattr(jax.sharding, "get_mesh"):
+        found.append(jax.sharding.get_mesh())
+    return [mesh for mesh in dict.fromkeys(found) if isinstance(mesh, jax.sharding.Mesh)]
 
 
 def _with_nodes(name: str, part: Any, nodes: dict[str, Any]) -> Any:

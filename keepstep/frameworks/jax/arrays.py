@@ -14,15 +14,14 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax._src import core
-from jax._src.interpreters.pxla import batched_device_put
-from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec, SingleDeviceSharding
+from jax.sharding import Mesh, NamedSharding, PartitionSpec, SingleDeviceSharding
 
 from keepstep.snapshot.saved_arrays import Reads
 from keepstep.snapshot.shards import ARRAY, SHARDED, Box, is_sharded, read_box, sharded
 from keepstep.snapshot.tree import StateError
 
 SAMPLED = 1024
+_HAS_AXIS_TYPES = hasattr(jax.sharding, "AxisType")
 
 
 @lru_cache(maxsize=4096)
@@ -57,13 +56,17 @@ def _describe(sharding: Any, dtype: Any, committed: bool, weak: bool, key: str |
     facts = {"dtype": dtype.name, "committed": committed, "weak": weak, "key": key, "memory": sharding.memory_kind}
     facts["device_count"] = jax.device_count()
     if isinstance(sharding, NamedSharding):
-        if sharding.spec.unreduced:
+        if getattr(sharding.spec, "unreduced", None):
             raise StateError("this array holds partial sums, which cannot be saved. Call jax.reshard on it first")
         mesh, position = sharding.mesh, {device: i for i, device in enumerate(jax.devices())}
         order = [position.get(device) for device in mesh.devices.flat]
-        facts |= {"spec": list(sharding.spec), "axes": dict(mesh.shape), "types": [kind.name for kind in mesh.axis_types]}
+        facts |= {"spec": list(sharding.spec), "axes": dict(mesh.shape), "types": _axis_types(mesh)}
         facts["order"] = None if order == list(position.values()) else order
     return json.dumps(facts)
+
+
+def _axis_types(mesh: Any) -> list[str]:
+    return [kind.name for kind in mesh.axis_types] if _HAS_AXIS_TYPES else ["Auto"] * len(mesh.axis_names)
 
 
 def array_of(node: dict[str, Any], like: Any, meshes: Sequence[Any]) -> Any:
@@ -82,8 +85,11 @@ def array_of(node: dict[str, Any], like: Any, meshes: Sequence[Any]) -> Any:
     with Reads() as reads:
         pieces = [read_box(reads, data, box, np.empty(box.shape, dtype)) for box in wanted]
     # JAX's public functions cannot create a weakly typed array, and ``device_put`` compares the values of all ranks.
-    kind = core.update_aval_with_sharding(core.ShapedArray(shape, dtype, weak_type=facts["weak"]), sharding)
-    array = batched_device_put(kind, sharding, pieces, list(indices), committed=facts["committed"] or sharding.num_devices > 1)
+    kind = jax._src.core.ShapedArray(shape, dtype, weak_type=facts["weak"])
+    if hasattr(jax._src.core, "update_aval_with_sharding"):  # in early versions, a type has no sharding
+        kind = jax._src.core.update_aval_with_sharding(kind, sharding)
+    committed = facts["committed"] or sharding.num_devices > 1
+    array = jax._src.interpreters.pxla.batched_device_put(kind, sharding, pieces, list(indices), committed=committed)
     return jax.random.wrap_key_data(array, impl=facts["key"]) if facts["key"] else array
 
 
@@ -110,7 +116,9 @@ def _saved_mesh(facts: dict[str, Any]) -> Any:
     if (None in order or facts["device_count"] != len(devices)) if order else len(devices) % math.prod(others):
         raise StateError(f"its mesh {facts['axes']} does not fit the job's {len(devices)} devices, and the new state is on no such mesh")
     grid = (devices[order] if order else devices).reshape(-1, *others)
-    return Mesh(grid, tuple(facts["axes"]), axis_types=tuple(AxisType[name] for name in facts["types"]))
+    if not _HAS_AXIS_TYPES:
+        return Mesh(grid, tuple(facts["axes"]))
+    return Mesh(grid, tuple(facts["axes"]), axis_types=tuple(jax.sharding.AxisType[name] for name in facts["types"]))
 
 
 def _box(index: Sequence[slice], shape: Sequence[int]) -> Box:

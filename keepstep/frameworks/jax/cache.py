@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import jax
-from jax._src import compilation_cache, compiler
+
+from keepstep.patches.jax import COMPILE_CACHE
 
 MAX_BYTES = 2 << 30  # a script with ever new shapes must not fill the storage
 CHECKSUM_BYTES = 4
@@ -67,23 +68,27 @@ def use_job_cache() -> None:
     folder = os.environ.get("KEEPSTEP_CACHE_DIR")
     if not folder or jax.config.jax_compilation_cache_dir:
         return
-    open_cache, write = compilation_cache.get_file_cache, compiler._cache_write
+    COMPILE_CACHE.check(jax=jax)
 
-    def get_file_cache(path: str) -> Any:
+    def get_file_cache(open_cache: Any, path: str) -> Any:
         if path != folder:  # the script has chosen its own
             return open_cache(path)
         # On CPUs, each rank has other entries. On GPUs, all write the same ones.
         return FileCache(Path(path), writers=jax.process_count() if jax.default_backend() == "cpu" else 1), path
 
-    compilation_cache.get_file_cache = get_file_cache
-    compiler._cache_write = lambda *args: (_write if jax.config.jax_compilation_cache_dir == folder else write)(*args)
+    def write(original: Any, *args: Any, **options: Any) -> None:
+        chosen = _write if jax.config.jax_compilation_cache_dir == folder else original
+        chosen(*args, **options)
+
+    COMPILE_CACHE.wrap(jax._src.compilation_cache, get_file_cache=get_file_cache)
+    COMPILE_CACHE.wrap(jax._src.compiler, _cache_write=write)
     jax.config.update("jax_compilation_cache_dir", folder)
 
 
-def _write(key: str, seconds: float, name: str, backend: Any, executable: Any, host_callbacks: Any) -> None:
-    if host_callbacks:  # their addresses are valid in this process only
+def _write(key: str, seconds: float, name: str, backend: Any, executable: Any, host_callbacks: Any = ()) -> None:
+    if host_callbacks:  # their addresses are valid in this process only; newer versions bind them on loading
         return
     try:
-        compilation_cache.put_executable_and_time(key, name, executable, backend, int(seconds))
+        jax._src.compilation_cache.put_executable_and_time(key, name, executable, backend, int(seconds))
     except Exception as error:
         warnings.warn(f"keepstep: Cannot cache {name} ({error}). A restart will compile it again", stacklevel=1)

@@ -1,7 +1,7 @@
 """Makes ``jax.distributed`` work under KeepStep, also in scripts that never import KeepStep. Importing this module installs the hooks.
 
 ``initialize()`` finds the other ranks without arguments. KeepStep alone decides when a rank has failed and what SIGTERM means.
-JAX has no public hooks for this, so keepstep[jax] allows only the version that we test.
+If the hooks do not fit the installed version, JAX works as it does alone, and the job gets a warning.
 """
 
 from __future__ import annotations
@@ -16,26 +16,48 @@ import sys
 import threading
 import time
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any
 
 import jax
-from jax._src import distributed
-from jax._src.lib import _jax
+import jaxlib
 from jax.experimental.multihost_utils import sync_global_devices
 
 import keepstep.run
 from keepstep.accelerators.vendors import listed_gpus
 from keepstep.frameworks.jax.cache import use_job_cache
 from keepstep.frameworks.jax.gpus import check_at_first_use
+from keepstep.patches.jax import COMPILE_CACHE, GLOO_INTERFACE, GPU_CHECK, JOIN
+from keepstep.patches.patch import Patch, PatchMismatch
+from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.strangers import cutting_strangers
+from keepstep.reasons import EventReason
 
 NEVER_S = 7 * 24 * 3600  # for JAX's time limits, which would abort the healthy ranks; the job's own limits apply instead
 POLL_S = 0.005
 POLL_LIMIT_S = 30.0
-_jax_initialize = distributed.global_state.initialize
-_jax_shutdown = distributed.global_state.shutdown
-_sys_exit = sys.exit
+HEARTBEAT_S = 10  # of older versions, which count missing heartbeats
+_NO_LIMITS = {
+    **dict.fromkeys(("initialization_timeout", "heartbeat_timeout_seconds", "shutdown_timeout_seconds"), NEVER_S),
+    **dict.fromkeys(("service_max_missing_heartbeats", "client_max_missing_heartbeats"), NEVER_S // HEARTBEAT_S),
+}
+_CPU_COLLECTIVES = "jax_cpu_collectives_implementation"
+
+
+def _state() -> Any:
+    return jax._src.distributed.global_state
+
+
+def has_joined() -> bool:
+    """Stand in for ``jax.distributed.is_initialized``, which JAX 0.5.0 lacks."""
+    if hasattr(jax.distributed, "is_initialized"):
+        return bool(jax.distributed.is_initialized())
+    return _state().client is not None
+
+
+def _check_version() -> None:
+    JOIN.check(jax=jax)
+    JOIN.check(global_state=_state())
 
 
 def gpus_of(local_rank: int, local_world_size: int, visible: str) -> list[int] | None:
@@ -51,8 +73,9 @@ def join(**given: Any) -> None:
     """Join the other ranks, unless that is done. ``given`` are the script's arguments for ``jax.distributed.initialize``."""
     environment = read_environment()
     place = environment.place
-    use_job_cache()
-    if distributed.is_initialized() or (place.world_size == 1 and "coordinator_address" not in given):
+    _check_version()
+    COMPILE_CACHE.attempt(use_job_cache)
+    if has_joined() or (place.world_size == 1 and "coordinator_address" not in given):
         return
     options: dict[str, Any] = {"num_processes": place.world_size, "process_id": place.rank}
     if "JAX_LOCAL_DEVICE_IDS" not in os.environ:
@@ -63,12 +86,12 @@ def join(**given: Any) -> None:
         if place.rank > 0:
             _wait_for_listener(ours)
     options |= given | {"cluster_detection_method": "deactivate"}  # Slurm's variables describe the node, not this rank
+    initialize = partial(type(_state()).initialize, _state())  # without our wrapper
     if environment.shm:
-        options |= dict.fromkeys(("initialization_timeout", "heartbeat_timeout_seconds", "shutdown_timeout_seconds"), NEVER_S)
-    if interface := os.environ.get("GLOO_SOCKET_IFNAME"):  # JAX would use the address of the host name
-        _jax.make_gloo_tcp_collectives = partial(_jax.make_gloo_tcp_collectives, interface=interface.split(",")[0])
+        options |= {name: limit for name, limit in _NO_LIMITS.items() if name in inspect.signature(initialize).parameters}
+    _configure_gloo()
     with cutting_strangers("JAX's coordination service"):
-        _jax_initialize(**options)
+        initialize(**options)
     if threading.current_thread() is threading.main_thread():
         # JAX's preemption service has taken SIGTERM. We cannot turn it off, because Orbax needs it.
         signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM) or signal.SIG_DFL)
@@ -76,10 +99,34 @@ def join(**given: Any) -> None:
         signal.signal(signal.SIGABRT, signal.SIG_DFL)
 
 
+def _configure_gloo() -> None:
+    if jax.config.values.get(_CPU_COLLECTIVES, "") in (None, "none"):  # the default of early versions
+        jax.config.update(_CPU_COLLECTIVES, "gloo")
+    if not (interfaces := os.environ.get("GLOO_SOCKET_IFNAME")):
+        return
+
+    def on_interface(make: Any, *args: Any, **options: Any) -> Any:
+        return make(*args, **{"interface": interfaces.split(",")[0]} | options)  # JAX would use the address of the host name
+
+    try:
+        GLOO_INTERFACE.check(jaxlib=jaxlib)
+        GLOO_INTERFACE.wrap(jaxlib.xla_client._xla, make_gloo_tcp_collectives=on_interface)
+    except PatchMismatch as mismatch:
+        _warn_about_ports(GLOO_INTERFACE, mismatch)
+
+
+def _warn_about_ports(patch: Patch, mismatch: PatchMismatch) -> None:
+    text = f"KeepStep cannot {patch.reason}, because {mismatch}. Other machines may reach these ports. Use a firewall, or a tested JAX"
+    print(f"keepstep: {text}", file=sys.stderr, flush=True)
+    environment = read_environment()
+    if environment.shm:
+        leave_note(environment.shm, environment.place.rank, EventReason.UNTESTED_VERSION, patch.name, text)
+
+
 def connect_devices() -> None:
     """Open gloo's connections now. JAX allows 30 s for that in the first collective, too little if only one rank has to compile it."""
     if jax.process_count() > 1 and jax.default_backend() == "cpu":
-        distributed.global_state.client.wait_at_barrier("keepstep/connect", NEVER_S * 1000)
+        _state().client.wait_at_barrier("keepstep/connect", NEVER_S * 1000)
         sync_global_devices("keepstep/connect")
 
 
@@ -93,19 +140,24 @@ def _wait_for_listener(address: str) -> None:
         time.sleep(POLL_S)
 
 
-def _initialize(*args: Any, **options: Any) -> None:
+def _initialize(initialize: Any, /, *args: Any, **options: Any) -> None:
     if read_environment().launched:
-        given = inspect.signature(_jax_initialize).bind(*args, **options).arguments
+        given = inspect.signature(initialize).bind(*args, **options).arguments
         join(**{name: value for name, value in given.items() if value is not None})
     else:
-        _jax_initialize(*args, **options)
+        initialize(*args, **options)
 
 
-def _shutdown() -> None:
+def _initialize_unguarded(mismatch: PatchMismatch, initialize: Any, /, *args: Any, **options: Any) -> None:
+    _warn_about_ports(JOIN, mismatch)
+    initialize(*args, **options)
+
+
+def _shutdown(shutdown: Any) -> None:
     """Leave the shutdown to the exit handlers if the script is failing, as in a ``finally`` block. See ``_exit_if_failed``."""
     error = sys.exc_info()[1]
     if error is None or (isinstance(error, SystemExit) and not error.code) or not read_environment().launched:
-        _jax_shutdown()
+        shutdown()
 
 
 class _Exit(SystemExit):
@@ -118,16 +170,16 @@ class _Exit(SystemExit):
         return value
 
 
-def _exit(code: Any = None, /) -> NoReturn:
-    if code and distributed.is_initialized() and threading.current_thread() is threading.main_thread():
+def _exit(leave: Any, code: Any = None, /) -> None:
+    if code and has_joined() and threading.current_thread() is threading.main_thread():
         raise _Exit(code)
-    _sys_exit(code)
+    leave(code)
 
 
 def _exit_if_failed() -> None:
     """Skip JAX's exit handler after a failure. It waits for the other ranks, while they wait for this one."""
     code = keepstep.run.exit_code or int(hasattr(sys, "last_value"))
-    if code and distributed.is_initialized():
+    if code and has_joined():
         with contextlib.suppress(OSError, ValueError):
             sys.stdout.flush()
             sys.stderr.flush()
@@ -150,13 +202,21 @@ class CoordinationStore:
             return expected.encode()
 
     def _client(self) -> Any:
-        if not distributed.is_initialized():
+        if not has_joined():
             raise RuntimeError("the script has called jax.distributed.shutdown")
-        return distributed.global_state.client
+        return _state().client
 
 
-distributed.global_state.initialize = _initialize
-distributed.global_state.shutdown = _shutdown
-sys.exit = _exit
-check_at_first_use()
-atexit.register(_exit_if_failed)  # runs after the script's handlers, and before that of JAX
+def install_hooks() -> None:
+    GPU_CHECK.attempt(check_at_first_use)
+    try:
+        _check_version()
+    except PatchMismatch as mismatch:
+        JOIN.wrap(jax.distributed, initialize=partial(_initialize_unguarded, mismatch))
+        return
+    JOIN.wrap(_state(), initialize=_initialize, shutdown=_shutdown)
+    JOIN.wrap(sys, exit=_exit)
+    atexit.register(_exit_if_failed)  # runs after the script's handlers, and before that of JAX
+
+
+install_hooks()

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -21,12 +21,13 @@ from tensorflow.python.ops import resource_variable_ops as resources
 
 from keepstep.accelerators.presence import require_gpus
 from keepstep.frameworks.exposed import STEP_MARK, Event
-from keepstep.frameworks.patching import patched, preceded
 from keepstep.frameworks.plain import derive_generators, derive_random, load_into, random_state, refuse, set_random_state, state_of
+from keepstep.frameworks.profilers import stopping_before
 from keepstep.frameworks.tensorflow import legacy_keras, measuring
 from keepstep.frameworks.tensorflow.keras_settings import KerasSettings
 from keepstep.frameworks.tensorflow.keras_variables import replicas_of, spread, unwrapped
 from keepstep.frameworks.tensorflow.multi_worker import join_workers
+from keepstep.patches.tensorflow import MODULES, PROFILER, UNEVEN_BATCHES
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
 from keepstep.rank.store import open_store
@@ -154,8 +155,8 @@ class TensorFlow:
 
     @contextmanager
     def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
-        module, wrap = tf.profiler.experimental, partial(preceded, stop)
-        with module.Profile(str(folder)), patched(module, "start", wrap), patched(module.Profile, "__enter__", wrap):
+        module = tf.profiler.experimental
+        with module.Profile(str(folder)), stopping_before(PROFILER, stop, [(module, "start"), (module.Profile, "__enter__")]):
             yield
 
     trace_operations = trace  # by default, TensorFlow does not trace Python's calls
@@ -202,27 +203,30 @@ class TensorFlow:
             )
 
 
+@cache
 def accept_uneven_batches() -> None:
     """Let a fit on several replicas start with a batch that they cannot split evenly, such as the last one of an epoch.
 
     Keras builds its metrics from the shape of the first batch. For that it averages the replicas' parts, which fails if their sizes differ.
     One part alone is enough.
     """
-    from keras.src.backend.tensorflow.trainer import TensorFlowTrainer
+    UNEVEN_BATCHES.wrap(keras.Model, fit=_fit_uneven)
 
-    build = getattr(TensorFlowTrainer, "_maybe_symbolic_build", None)
-    if build is None or hasattr(build, "accepts_uneven"):
-        return
 
-    def build_from_one_part(model: Any, iterator: Any = None, data_batch: Any = None) -> None:
-        if iterator is not None and model._distribute_strategy is not None:
-            _, _, batches = next(iter(iterator))
-            parts = model.distribute_strategy.experimental_local_results
-            data_batch, iterator = keras.tree.map_structure(lambda value: parts(value)[0], next(batches)), None
-        build(model, iterator=iterator, data_batch=data_batch)
+def _fit_uneven(fit: Any, model: Any, /, *args: Any, **options: Any) -> Any:
+    strategy: Any = getattr(model, "distribute_strategy", None)  # other backends have none
+    if strategy is None or strategy.num_replicas_in_sync == 1:
+        return fit(model, *args, **options)
 
-    build_from_one_part.accepts_uneven = True  # type: ignore[attr-defined]
-    TensorFlowTrainer._maybe_symbolic_build = build_from_one_part
+    def reduce_first_batch(reduce: Any, reduce_op: Any, value: Any, axis: Any) -> Any:
+        undo.close()
+        try:
+            return reduce(reduce_op, value, axis)
+        except tf.errors.InvalidArgumentError:
+            return strategy.experimental_local_results(value)[0]
+
+    with UNEVEN_BATCHES.wrap(strategy, reduce=reduce_first_batch) as undo:
+        return fit(model, *args, **options)
 
 
 @cache
@@ -267,7 +271,9 @@ def _iterations(optimizer: Any) -> int:
 
 def _is_built(optimizer: Any) -> bool:
     inner = getattr(optimizer, "inner_optimizer", optimizer)
-    return any(getattr(inner, flag, None) for flag in ("built", "_built", "_slots"))  # Keras 3, tf_keras, and its legacy optimizers
+    if hasattr(inner, "get_slot_names"):  # a legacy optimizer of tf_keras
+        return bool(inner.get_slot_names())
+    return any(getattr(inner, flag, None) for flag in ("built", "_built"))  # Keras 3, tf_keras
 
 
 def _refuse_unbuilt(name: str, part: Any, parts: Collection[Any]) -> None:
@@ -301,7 +307,7 @@ def _state(part: Any) -> tuple[dict[str, Any], dict[str, list[Any]]]:
 def _read(replica: Any) -> Any:
     """Return the value. The bare operation is several times faster than ``numpy``, and does not copy it."""
     if type(replica) is resources.ResourceVariable:
-        return np.asarray(resources.read_variable_op(replica.handle, replica.dtype)._numpy())
+        return np.asarray(resources.read_variable_op(replica.handle, replica.dtype))
     return np.asarray(replica.numpy())
 
 
@@ -340,6 +346,7 @@ def _unlisted(part: Any) -> list[Any]:
     """Return the objects in a tf.Module whose variables it does not list."""
     if not isinstance(part, tf.Module) or legacy_keras.is_layer(part):
         return []
+    MODULES.check(Module=part)
     return list(part._flatten(predicate=lambda value: isinstance(value, _UNLISTED)))
 
 

@@ -41,13 +41,15 @@ def variables_of(value: Any) -> list[Any] | None:
 
 def unwrapped(variable: Any) -> Any:
     """Return the TensorFlow variable inside a Keras 3 variable, or inside a mixed precision variable of tf_keras."""
-    fields = getattr(variable, "__dict__", {})
-    return fields.get("_value", fields.get("_variable", variable))
+    if isinstance(getattr(type(variable), "value", None), property) and hasattr(type(variable), "assign"):
+        return variable.value
+    return getattr(variable, "__dict__", {}).get("_variable", variable)
 
 
 def replicas_of(variable: Any) -> Any:
     """Return this process's copies of a variable."""
-    return getattr(unwrapped(variable), "_values", None) or [variable]
+    inner = unwrapped(variable)
+    return inner.values if isinstance(getattr(type(inner), "values", None), property) else [variable]
 
 
 def _replicas(variable: Any) -> Any:

@@ -8,6 +8,8 @@ from typing import Any
 import keras
 import tensorflow as tf
 
+from keepstep.patches.tensorflow import LEGACY_RESUME
+
 try:
     import tf_keras  # here, so that the launcher imports it and a restart does not
 except ImportError:
@@ -40,19 +42,20 @@ def optimizer_settings(optimizer: Any) -> list[Any]:
     """Return the learning rate and the loss scale, which an optimizer's ``variables`` leave out."""
     inner = getattr(optimizer, "inner_optimizer", optimizer)
     found = [getattr(inner, "_learning_rate", None), *getattr(inner, "_hyper", {}).values()]
-    found += getattr(getattr(optimizer, "_loss_scale", None), "_weights", {}).values()
+    if tf_keras is not None and isinstance(optimizer, tf_keras.mixed_precision.LossScaleOptimizer):
+        children = tf.train.TrackableView.children  # by their names in TensorFlow's checkpoints
+        found += children(children(optimizer)["loss_scale"]).values()
     return [value for value in found if isinstance(value, tf.Variable)]
 
 
 def start_at_epoch(model: Any, epoch: int) -> None:
     """Make the running ``fit`` start at ``epoch``. It asks once, after ``on_train_begin``."""
-    name = "_maybe_load_initial_counters_from_ckpt"
 
     def counters(*_: Any) -> tuple[int, int]:
-        del vars(model)[name]
+        undo.close()
         return epoch, 0
 
-    vars(model)[name] = counters
+    undo = LEGACY_RESUME.replace(model, _maybe_load_initial_counters_from_ckpt=counters)
 
 
 def after_tracing(model: Any, action: Callable[[], None]) -> None:
@@ -60,13 +63,13 @@ def after_tracing(model: Any, action: Callable[[], None]) -> None:
     train = model.train_function
 
     def first_step(iterator: Any) -> Any:
-        model.train_function = train
+        undo.close()
         train.get_concrete_function(iterator)
         action()
         return train(iterator)
 
     if hasattr(train, "get_concrete_function"):
-        model.train_function = first_step
+        undo = LEGACY_RESUME.replace(model, train_function=first_step)
 
 
 def true_batch_logs(model: Any, logs: dict[str, float]) -> dict[str, float]:

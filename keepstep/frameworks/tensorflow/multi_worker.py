@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import socket
 import time
-from functools import wraps
 from typing import Any
 
 import keras
@@ -17,6 +16,7 @@ from tensorflow.python.distribute.collective_all_reduce_strategy import Collecti
 from tensorflow.python.eager import context
 
 from keepstep.frameworks.registry import KERAS_3_FIT
+from keepstep.patches.tensorflow import FIT_ON_WORKERS, WORKERS
 from keepstep.rank.listening import keep_local
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition
@@ -26,7 +26,8 @@ CONNECT_S, RETRY_S = 1.0, 0.01
 
 def join_workers(place: RankPosition) -> Any:
     """Return the strategy once all workers listen. Raises StateError if the script has already started TensorFlow."""
-    if context.context()._context_handle is not None:
+    WORKERS.check(Context=context.context(), CollectiveAllReduceExtended=CollectiveAllReduceExtended)
+    if context.context()._initialized:
         raise StateError(
             "keepstep.start creates the MultiWorkerMirroredStrategy. Call it before the first TensorFlow operation, "
             "and use run.strategy instead of your own"
@@ -34,7 +35,7 @@ def join_workers(place: RankPosition) -> Any:
     if gpus := tf.config.list_physical_devices("GPU"):
         tf.config.set_visible_devices(gpus[place.local_rank % len(gpus) :: place.local_world_size], "GPU")
     context.context().configure_coordination_service(service_type="")
-    CollectiveAllReduceExtended._enable_check_health = False
+    WORKERS.replace(CollectiveAllReduceExtended, _enable_check_health=False)
     # By default, gradients go through gRPC even between GPUs. NCCL refuses ranks that share one.
     ways = tf.distribute.experimental.CommunicationImplementation
     options = tf.distribute.experimental.CommunicationOptions(
@@ -62,12 +63,10 @@ def wait_for_peer(peer: str) -> None:
 
 def refuse_keras_3_fit(strategy: Any) -> None:
     """Make ``fit`` of a Keras 3 model in the strategy's scope explain the problem, instead of failing deep inside TensorFlow."""
-    original = keras.Model.fit
 
-    @wraps(original)
-    def fit(model: Any, *args: Any, **options: Any) -> Any:
+    def fit(original: Any, model: Any, /, *args: Any, **options: Any) -> Any:
         if model.distribute_strategy is strategy:
             raise StateError(KERAS_3_FIT)
         return original(model, *args, **options)
 
-    keras.Model.fit = fit
+    FIT_ON_WORKERS.wrap(keras.Model, fit=fit)

@@ -12,13 +12,13 @@ import importlib
 import os
 import signal
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import tensorflow as tf
 from tensorflow.python.ops import collective_ops
 
 import keepstep
-from keepstep.frameworks.patching import patched
 from keepstep.rank import agreement
 
 package, way, *options = os.environ["ARGS"].split()
@@ -44,7 +44,7 @@ with run.strategy.scope():
 def without_collectives(**metrics: float) -> None:
     if "watched" in options:
         assert np.isclose(metrics["loss"], model.get_metrics_result()["loss"])
-    with patched(collective_ops, "all_reduce_v2", lambda _: None):
+    with patch.object(collective_ops, "all_reduce_v2", None):
         keepstep.Run.step(run, **metrics)
 
 

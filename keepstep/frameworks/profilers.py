@@ -1,0 +1,25 @@
+"""Keeps KeepStep's profile out of the way of a script's own. JAX and TensorFlow allow only one at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from keepstep.patches.patch import Patch
+
+
+@contextmanager
+def stopping_before(patch: Patch, stop: Callable[[], None], starts: Iterable[tuple[Any, str]]) -> Iterator[None]:
+    """Call ``stop`` before each function in ``starts``, given as (owner, name). Raises RuntimeError if the patch is off."""
+
+    def stop_first(start: Any, /, *args: Any, **options: Any) -> Any:
+        stop()
+        return start(*args, **options)
+
+    with ExitStack() as undo:
+        for owner, name in starts:
+            undo.enter_context(patch.wrap(owner, **{name: stop_first}))
+        if not patch.is_on:
+            raise RuntimeError(f"the patch {patch.name} is off, so a profile could collide with one of the script")
+        yield

@@ -1,0 +1,64 @@
+"""What KeepStep changes in TensorFlow, Keras and tf_keras, and the private names that it uses there."""
+
+from keepstep.patches.patch import Patch
+
+RESUME = Patch(
+    "keras.resume",
+    "continue `fit` at the saved epoch, with its metrics and its learning rate",
+    {"Model": "_initial_epoch _symbolic_build(data_batch)", "Optimizer": "_learning_rate", "Callback": "_model"},
+)
+LEGACY_RESUME = Patch(
+    "tf_keras.resume",
+    "continue `fit` at the saved epoch, with its metrics",
+    {"Model": "_maybe_load_initial_counters_from_ckpt train_function"},
+)
+LEGACY_VARIABLES = Patch(
+    "tf_keras.variables",
+    "save the seeds and the optimizer settings that tf_keras does not list",
+    {
+        "Layer": "_flatten_layers",
+        "Dropout": "_random_generator._generator",
+        "AutoCastVariable": "_variable",
+        "Optimizer": "_built _learning_rate",
+        "LegacyOptimizer": "_create_all_weights _hyper",
+    },
+)
+MODULES = Patch("tensorflow.modules", "find the Keras objects in a tf.Module", {"Module": "_flatten(predicate)"})
+DATASETS = Patch(
+    "tensorflow.datasets",
+    "find the Batches behind a dataset",
+    {"Dataset": "_inputs", "DistributedDataset": "_original_dataset"},
+)
+WORKERS = Patch(
+    "tensorflow.workers",
+    "keep TensorFlow from ending healthy workers",
+    {"Context": "_initialized configure_coordination_service", "CollectiveAllReduceExtended": "_enable_check_health"},
+)
+FIT_ON_WORKERS = Patch("keras.fit_on_workers", "explain why Keras 3 cannot fit on several workers", {"Model": "fit"})
+UNEVEN_BATCHES = Patch(
+    "keras.uneven_batches",
+    "resume at a batch that the replicas cannot split evenly",
+    {"Model": "fit", "Strategy": "reduce"},
+)
+FULL_PRECISION = Patch(
+    "keras.full_precision",
+    "turn off mixed precision in a precision study",
+    {"Policy": "__init__(name)", "Layer": "_flatten_layers"},
+)
+DROPOUT_MASKS = Patch(
+    "tensorflow.dropout_masks",
+    "give both runs of a precision study the same dropout masks",
+    {"nn": "dropout experimental.stateless_dropout experimental.general_dropout"},
+)
+DATA_TIMING = Patch(
+    "tensorflow.data_timing",
+    "measure how long `fit` waits for data",
+    {"Iterator": "__next__ get_next get_next_as_optional", "tensorflow": "config.experimental.enable_op_determinism"},
+    optional=True,
+)
+PROFILER = Patch(
+    "tensorflow.profiler",
+    "end its own profile before the script starts one",
+    {"profiler": "start Profile.__enter__"},
+    optional=True,
+)
