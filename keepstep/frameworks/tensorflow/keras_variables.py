@@ -53,5 +53,8 @@ def replicas_of(variable: Any) -> Any:
 
 
 def _replicas(variable: Any) -> Any:
-    on_read = getattr(getattr(unwrapped(variable), "synchronization", None), "name", None) == "ON_READ"
-    return replicas_of(variable) if on_read else [variable]
+    inner, replicas = unwrapped(variable), replicas_of(variable)
+    if replicas[0] is variable or inner.synchronization.name == "ON_READ":
+        return replicas
+    may_differ = inner.aggregation.name == "NONE" and not inner.trainable  # as the metrics of Keras 3.5 do
+    return replicas if may_differ else [variable]
