@@ -140,9 +140,8 @@ class Batches:
         ranks, because ``fit`` and ``experimental_distribute_dataset`` split them. Do not repeat, cache or shuffle it."""
         import tensorflow as tf
 
-        from keepstep.frameworks.tensorflow.adapter import MULTI_WORKER, accept_uneven_batches
+        from keepstep.frameworks.tensorflow.adapter import MULTI_WORKER
 
-        accept_uneven_batches()
         self._counts_steps, self._whole = True, read_environment().strategy == MULTI_WORKER
         sample = _pick(self._data, self.samples(0, 0))
 

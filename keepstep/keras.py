@@ -20,7 +20,7 @@ from keepstep.data import Batches
 from keepstep.frameworks.attributes.tracking import Attributes, by_class
 from keepstep.frameworks.plain import refuse_keras_backend
 from keepstep.frameworks.tensorflow import legacy_keras
-from keepstep.frameworks.tensorflow.keras_input import batches_of_fit
+from keepstep.frameworks.tensorflow.keras_input import batches_of_fit, fetch_in_graph
 from keepstep.frameworks.tensorflow.keras_timing import fetch_timer
 from keepstep.frameworks.tensorflow.keras_variables import assign, values_of
 from keepstep.rank.progress import PROGRESS
@@ -121,6 +121,8 @@ class KeepStep(_Callback):
         self._warn_about_unsaved(source)
         stage = run._session.stage
         self._data = next((part for part in stage.parts.values() if isinstance(part, Batches) and source in (None, part)), None)
+        if source is not None and not legacy_keras.is_layer(self.model):
+            fetch_in_graph(self.model)
         past = _fits_of(run).finished
         self._earlier_fits, self.skipped, self._first_epoch = len(past), False, None
         if run.should_stop:  # during an earlier fit

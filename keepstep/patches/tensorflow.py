@@ -40,6 +40,7 @@ UNEVEN_BATCHES = Patch(
     "resume at a batch that the replicas cannot split evenly",
     {"Model": "fit", "Strategy": "reduce"},
 )
+STABLE_GRAPH = Patch("keras.stable_graph", "train with the same graph after a restart", {"Model": "train_function"})
 FULL_PRECISION = Patch(
     "keras.full_precision",
     "turn off mixed precision in a precision study",

@@ -19,7 +19,6 @@ from functools import partial
 from typing import Any
 
 import jax
-import jaxlib
 from jax.experimental.multihost_utils import sync_global_devices
 
 import keepstep.run
@@ -27,11 +26,9 @@ from keepstep.accelerators.vendors import listed_gpus
 from keepstep.frameworks.jax.cache import use_job_cache
 from keepstep.frameworks.jax.gpus import check_at_first_use
 from keepstep.patches.jax import COMPILE_CACHE, GLOO_INTERFACE, GPU_CHECK, JOIN
-from keepstep.patches.patch import Patch, PatchMismatch
-from keepstep.protocol.notes import leave_note
+from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.strangers import cutting_strangers
-from keepstep.reasons import EventReason
 
 NEVER_S = 7 * 24 * 3600  # for JAX's time limits, which would abort the healthy ranks; the job's own limits apply instead
 POLL_S = 0.005
@@ -108,19 +105,12 @@ def _configure_gloo() -> None:
     def on_interface(make: Any, *args: Any, **options: Any) -> Any:
         return make(*args, **{"interface": interfaces.split(",")[0]} | options)  # JAX would use the address of the host name
 
+    jaxlib = sys.modules["jaxlib"]
     try:
         GLOO_INTERFACE.check(jaxlib=jaxlib)
         GLOO_INTERFACE.wrap(jaxlib.xla_client._xla, make_gloo_tcp_collectives=on_interface)
     except PatchMismatch as mismatch:
-        _warn_about_ports(GLOO_INTERFACE, mismatch)
-
-
-def _warn_about_ports(patch: Patch, mismatch: PatchMismatch) -> None:
-    text = f"KeepStep cannot {patch.reason}, because {mismatch}. Other machines may reach these ports. Use a firewall, or a tested JAX"
-    print(f"keepstep: {text}", file=sys.stderr, flush=True)
-    environment = read_environment()
-    if environment.shm:
-        leave_note(environment.shm, environment.place.rank, EventReason.UNTESTED_VERSION, patch.name, text)
+        GLOO_INTERFACE.report_failure(mismatch)
 
 
 def connect_devices() -> None:
@@ -149,7 +139,7 @@ def _initialize(initialize: Any, /, *args: Any, **options: Any) -> None:
 
 
 def _initialize_unguarded(mismatch: PatchMismatch, initialize: Any, /, *args: Any, **options: Any) -> None:
-    _warn_about_ports(JOIN, mismatch)
+    JOIN.report_failure(mismatch)
     initialize(*args, **options)
 
 

@@ -203,17 +203,12 @@ class TensorFlow:
             )
 
 
-@cache
-def accept_uneven_batches() -> None:
+def _fit_uneven(fit: Any, model: Any, /, *args: Any, **options: Any) -> Any:
     """Let a fit on several replicas start with a batch that they cannot split evenly, such as the last one of an epoch.
 
     Keras builds its metrics from the shape of the first batch. For that it averages the replicas' parts, which fails if their sizes differ.
     One part alone is enough.
     """
-    UNEVEN_BATCHES.wrap(keras.Model, fit=_fit_uneven)
-
-
-def _fit_uneven(fit: Any, model: Any, /, *args: Any, **options: Any) -> Any:
     strategy: Any = getattr(model, "distribute_strategy", None)  # other backends have none
     if strategy is None or strategy.num_replicas_in_sync == 1:
         return fit(model, *args, **options)
@@ -365,3 +360,6 @@ def _variables(part: Any) -> dict[str, Any]:
         slots = [*(listed() if callable(listed) else listed), *legacy_keras.optimizer_settings(optimizer)]
         found |= {f"{OPTIMIZER}{number}": variable for number, variable in enumerate(slots)}
     return found
+
+
+UNEVEN_BATCHES.wrap(keras.Model, fit=_fit_uneven)
