@@ -33,7 +33,7 @@ from workers.agent.coordinator_state import Kept
 from workers.contract.agent_messages import AgentStatus, FetchStatus, HeldParity
 from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Timeouts
 from workers.contract.messages import NodePlace, RankReport, RankState, SafeSteps
-from workers.contract.orders import FetchParts, Keep, LaunchRanks, OpenRendezvous
+from workers.contract.orders import FetchParts, Keep, LaunchRanks, OpenRendezvous, PrepareFiles
 from workers.contract.secrets import Secrets
 from workers.coordinator import actor, agents, checkpoint_listing
 from workers.coordinator.arguments import cut
@@ -125,6 +125,8 @@ class Agent:
         match order:
             case Keep():
                 self._answer(answer, lambda: None)
+            case PrepareFiles():
+                self._answer(answer, tuple)
             case OpenRendezvous():
                 self._answer(answer, lambda: ("10.0.0.1", 4000, True, "0" * 32))
             case StopRanks(generation) if self.fenced < generation:

@@ -53,12 +53,12 @@ def job_spec(model: type[Section] = JobSpec, prefix: str = "") -> Blocks:
         kinds = (field.annotation, *get_args(field.annotation))
         section = next((kind for kind in kinds if inspect.isclass(kind) and issubclass(kind, Section)), None)
         default = "required" if field.is_required() else "" if field.default_factory else f"`{json.dumps(field.default)}`"
-        rows.append((f"[`{name}`](#{name})" if section else f"`{prefix}{name}`", default, prose(field.description)))
+        rows.append((f"[`{prefix}{name}`](#{name})" if section else f"`{prefix}{name}`", default, prose(field.description)))
         sections += [(name, section)] if section else []
     yield table(["field", "default", "meaning and limits"], rows)
     for name, section in sections:
         yield f"## {name}"
-        yield from job_spec(section, f"{name}.")
+        yield from job_spec(section, f"{prefix}{name}.")
 
 
 def members(enum: type[Enum], word: str) -> Blocks:

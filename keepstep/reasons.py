@@ -98,6 +98,7 @@ class EventReason(StrEnum):
     RESTORING = "Restoring"  # which state training continues from
     STARTED_OVER = "StartedOver"  # a restart began the training again, or may have. The message says which, and how many steps that cost
     STATE_UNUSABLE = "StateUnusable"  # a snapshot, its copy on another node or a checkpoint is damaged or cannot be read
+    FILES_KEPT = "FilesKept"  # a restarted script replaced or deleted files. You can download the old ones
     COMPONENT_RESTARTED = "ComponentRestarted"  # an agent, the coordinator or the ranks' rendezvous store restarted
 
     # Changing nodes

@@ -24,6 +24,8 @@ TEXT_FIELDS: dict[str, type] = {
     **dict.fromkeys(("command", "success.files", "trial.pauses", "resources.gpu_type", "runtime.packages", "runtime.setup"), list),
     **dict.fromkeys(("left_out", "env", "secrets", "labels", "inputs", "outputs", "resources.node_labels"), dict),
     "after": list,
+    "restart.resume.when": str,
+    "restart.resume.args": list,
     "sweep.parameters": dict,
     "study.metric": str,
     "study.nodes": list,

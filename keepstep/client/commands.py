@@ -30,6 +30,32 @@ def words(text: str) -> list[str]:
         raise ValueError("has a quote that is not closed; close it, or write the command as a list") from None
 
 
+def add_arguments(command: Sequence[str], arguments: Sequence[str]) -> list[str]:
+    """Return the command with more arguments for its program. Raises ValueError if it is a line of shell that has no place for them."""
+    position = _find_shell_line(command)
+    if position is None or not arguments:
+        return [*command, *arguments]
+    line = command[position]
+    rest = command[position + 1 :] or command[:1]  # the first word after the line is $0
+    if re.search(r"\$\{?[@*]", line):
+        return [*command[:position], line, *rest, *arguments]
+    if re.search(r"[|;\n]|(?<![<>])&|\s#", _QUOTED.sub("-", line.strip())):
+        raise ValueError('need a place in a command with several parts; write "$@" there, as in python train.py "$@" | tee log')
+    return [*command[:position], f"{line.rstrip()} {shlex.join(arguments)}", *rest]
+
+
+def _find_shell_line(command: Sequence[str]) -> int | None:
+    """Return the position of LINE in `bash -c LINE`."""
+    if posixpath.basename(command[0]) not in ("bash", "sh", "dash", "zsh"):
+        return None
+    for position, word in enumerate(command[1:-1], start=1):
+        if re.fullmatch(r"-[a-z]*c[a-z]*", word):
+            return position + 1
+        if not word.startswith("-") and not command[position - 1].endswith("o"):  # a script, not the value of -o
+            break
+    return None
+
+
 def is_python(word: str) -> bool:
     """Return whether ``word`` names any Python, such as `python3.12` or `.venv/bin/python`."""
     return _INTERPRETER.fullmatch(posixpath.basename(word)) is not None

@@ -14,6 +14,7 @@ import signal
 import sys
 from pathlib import Path
 
+from keepstep.client.commands import add_arguments
 from keepstep.frameworks.site import sitecustomize
 from keepstep.frameworks.trials import seed_libraries
 from keepstep.launcher.drills import install_drill_handlers
@@ -62,6 +63,9 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
         return CANNOT_START
     _allow_tracing()
     command = rank_command(config.framework, config.command, int(order.env.get("LOCAL_RANK", 0)))
+    command = add_arguments(command, order.arguments)
+    if order.arguments and any(ARGV in read for read in READS.values()):  # a preloaded library has taken the arguments without these
+        cold = True
     program = parse_python(command)
     sitecustomize.export_hooks()
     if program is None:

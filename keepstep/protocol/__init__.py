@@ -1,6 +1,6 @@
 """Everything that crosses between a node's agent and a job, whose interpreter may have another installation of KeepStep."""
 
-VERSION = 3  # raise it with every change that the other side would misread: of a message, a variable, or a file in shared memory
+VERSION = 4  # raise it with every change that the other side would misread: of a message, a variable, or a file in shared memory
 
 
 class VersionMismatch(ValueError):

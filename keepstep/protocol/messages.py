@@ -49,6 +49,7 @@ class StartRank(Order):
     env: dict[str, str] = field(repr=False)
     secret: list[str] = field(default_factory=list)
     doubtful: list[str] = field(default_factory=list)
+    arguments: list[str] = field(default_factory=list)  # of ``restart.resume``
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import Field, SecretStr, StringConstraints, ValidationInfo, field_validator, model_validator
 
 from keepstep.accelerators.confinement import confinement_caveat
+from keepstep.client.commands import add_arguments
 from keepstep.client.exposed_secrets import exposed
 from keepstep.frameworks.registry import BASES, FRAMEWORKS, one_of, sharing_caveat, strategy_of
 from keepstep.launcher.translation import BadCommand, parse_launch
@@ -265,6 +266,18 @@ class JobSpec(Section):
                 launch.check(self.resources.nodes, ranks, self.resources.gpus_per_node)
         except BadCommand as error:
             raise refuse(str(error)[:500], "command") from None
+        return self
+
+    @model_validator(mode="after")
+    def _the_script_can_resume(self) -> JobSpec:
+        if (resume := self.restart.resume) is None:
+            return self
+        if resume.when.startswith("/") and self.runtime and self.runtime.image:
+            raise refuse("cannot be absolute with runtime.image; save inside the working directory", "restart.resume.when")
+        try:
+            add_arguments(self.command, resume.args)
+        except ValueError as error:
+            raise refuse(str(error), "restart.resume.args") from None
         return self
 
     @model_validator(mode="after")

@@ -12,6 +12,7 @@ from pydantic.json_schema import SkipJsonSchema
 
 from keepstep.client.exposed_secrets import has_url_secret
 from orchestrator.core.spec_values import STORED, AnyNumber, Argument, LabelName, LabelValue, OrLatest, refuse, refuse_invisible
+from workers.contract.group_spec import SAVED_PREFIX
 
 HOUR = 3600.0
 MAX_NODES, MAX_WORLD_SIZE = 1024, 8192
@@ -189,7 +190,7 @@ class Resume(Section):
     args: tuple[Argument, ...] = Field(
         default=(), strict=False, max_length=20,
         description="Added to `command` if such a checkpoint exists: at most 20 strings of up to 200 characters. `{newest}` stands for"
-        " the path of the newest complete one.",
+        " the path of the newest whole one.",
     )  # fmt: skip
 
     _when_is_visible = field_validator("when", mode="before")(refuse_invisible)
@@ -197,8 +198,11 @@ class Resume(Section):
     @field_validator("when")
     @classmethod
     def _when_can_match(cls, value: str) -> str:
-        path = PurePosixPath(value.removeprefix("$KEEPSTEP_CHECKPOINT_DIR/"))
-        if path.name in ("", "**") or ".." in path.parts or re.search(r"^~|\$|://", value.removeprefix("$KEEPSTEP_CHECKPOINT_DIR/")):
+        pattern = value.removeprefix(SAVED_PREFIX)
+        path = PurePosixPath(pattern)
+        if any("**" in part and part != "**" for part in path.parts):
+            raise refuse("can have ** only between slashes, as in logs/**/last.ckpt; use * inside a name")
+        if path.name in ("", "**") or ".." in path.parts or re.search(r"^~|\$|://", pattern):
             raise refuse("must name files or folders, such as out/epoch_*; it cannot be a URL, end in **, or contain ~, .. or variables")
         return value
 
@@ -220,6 +224,11 @@ class Restart(Section):
     min_protection: Literal["none", "own_checkpoints", "snapshots"] = Field(
         default="none", description="The least protection with which the job may train: none, own_checkpoints or snapshots."
     )
+    keep_gb: float = Field(
+        default=10, ge=0, le=100000,
+        description="GiB for copies of the files that restarts overwrite, 0 to 100000. Also the largest checkpoint of `resume` of which"
+        " KeepStep keeps a backup.",
+    )  # fmt: skip
 
     @property
     def window_s(self) -> float:

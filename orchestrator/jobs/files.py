@@ -1,4 +1,4 @@
-"""The files of a job that users can list and download: ``outputs/``, ``work/`` and ``saved/``.
+"""The files of a job that users can list and download: ``outputs/``, ``work/``, ``saved/`` and ``kept/``.
 
 A job can write to its folder. So we offer only plain files with plain paths, and follow no links.
 """
@@ -20,6 +20,7 @@ from orchestrator.errors import NotFound, Refused
 from orchestrator.ports import Archive
 from workers.checkpoint.storage import LocalFolder, Untrusted, open_folder
 from workers.files import index, outputs
+from workers.files.script_files import BACKUP, KEPT, SCRIPT_TOPS
 from workers.files.tree import MAX_DEPTH, is_below, locate, walk
 from workers.system.memory_budget import ListTooLarge, MemoryBudget, estimate_size
 
@@ -78,7 +79,7 @@ class JobFiles:
                 for file in outputs.stream_manifest(self._root.child(outputs.FOLDER), name):
                     path = f"{folder}/{file.path}"
                     yield JobFile(path, file.bytes, file.xxh3, path)
-        tops = [top or one for one in index.TOPS if not top or is_below(top, one)]
+        tops = [top or one for one in (*SCRIPT_TOPS, KEPT) if not top or is_below(top, one)]
         if isinstance(root := self._root, LocalFolder):
             for path, info in (found for one in tops for found in walk(root, one, self._budget())):
                 if top and stat.S_ISDIR(info.st_mode):  # a download always has a ``top``, and must be complete
@@ -88,7 +89,7 @@ class JobFiles:
         elif tops:
             indexes = index.scan_indexes(index.files_folder(self._url), top, INDEXES_BYTES, self._budget())
             for path, version in index.newest(indexes).items():
-                if version.data is not None:
+                if version.data is not None and not is_below(path, BACKUP):
                     yield JobFile(path, version.bytes, version.xxh3, f"{index.FOLDER}/{index.DATA}/{version.data}")
 
     def get(self, path: str) -> JobFile:

@@ -413,6 +413,8 @@ class Service(OnBehalf):
             self._check_bundle(spec)
         job = equipped(_new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen), parent)
         where = "from zero" if origin is None else _from(origin)
+        if origin is None and spec.restart.resume:
+            where = "from the script's own checkpoint, if that job has left one"
         if job.set_state is not None and job.set_state.started:
             where = "the members that have no result, each from its checkpoint"
         if step is None and (ruined := self._origins.skipped_by_retry(parent)) is not None:

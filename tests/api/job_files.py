@@ -6,7 +6,6 @@ from pathlib import Path
 
 from tests.api.conftest import Running
 from tests.workers.make import spec
-from workers.checkpoint.storage import LocalFolder
 from workers.files.outputs import store_outputs
 
 
@@ -17,5 +16,5 @@ def job_with_outputs(server: Running, files: dict[str, bytes]) -> Path:
     for name, data in files.items():
         (path := home / "work/out" / name).parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(data)
-    store_outputs(spec(storage_url=str(home), outputs=job["spec"]["outputs"]), 0, LocalFolder(home / "work"), lambda: None)
+    store_outputs(spec(storage_url=str(home), outputs=job["spec"]["outputs"]), 0, home, lambda: None)
     return home

@@ -36,6 +36,7 @@ from workers.contract.orders import (
     LaunchRanks,
     OpenExec,
     OpenRendezvous,
+    PrepareFiles,
     ReservePorts,
     ShareFiles,
     ShowStacks,
@@ -140,6 +141,14 @@ class Agent(Supervisor):
         self._make_folders()
         trust(self.shm, (host for host in hosts if host not in self.addresses), os.environ.get(TRUSTED_NETWORKS, ""))
 
+    @_handles(PrepareFiles)
+    async def prepare_files(self, order: PrepareFiles) -> tuple[str, ...] | None:
+        if order.generation <= self.fenced or order.generation < self.ranks.generation or not self.ranks.ready:
+            return None
+        if self.ranks.remote_logs and self.spec.restart.resume is None:  # without a shared disk, no other node needs to wait
+            return ()
+        return await self.files.prepare(order, LAUNCH_WAIT_S)
+
     @_handles(ReservePorts)
     async def reserve_ports(self, order: ReservePorts) -> list[str]:
         host = f"[{self.address}]" if ":" in self.address else self.address
@@ -148,15 +157,16 @@ class Agent(Supervisor):
 
     @_handles(LaunchRanks)
     async def launch(self, order: LaunchRanks) -> AgentStatus:
-        if self._may_launch(order.launch) and await self._equipped(order.launch.generation):
+        if self._may_launch(order.launch) and await self._equipped(order.launch):
             async with self._order:
                 if self._may_launch(order.launch):
                     self._launch(order.launch)
         return self.status()
 
-    async def _equipped(self, generation: int) -> bool:
+    async def _equipped(self, order: LaunchOrder) -> bool:
         """Return whether this node has the job's files, kernels and GPUs. Call again if not."""
-        if not await self.files.arrived(generation, LAUNCH_WAIT_S):
+        generation = order.generation
+        if await self.files.prepare(PrepareFiles(generation, order.restore.source != Source.NONE), LAUNCH_WAIT_S) is None:
             return False
         await self.kernels.prepare(generation)
         try:

@@ -1,4 +1,5 @@
-"""An agent's work on the files of its job: it stores outputs. With an object store, it also copies logs and the script's own files.
+"""An agent's work on the files of its job: it prepares them for each generation, and stores outputs.
+With an object store, it also copies logs and the script's own files.
 
 Storage may hang, so all work runs in threads. We stop waiting for work that makes no progress, and report that.
 """
@@ -7,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import time
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -14,16 +16,22 @@ from typing import Any
 
 from keepstep.reasons import EventReason
 from workers.agent.ranks import Ranks
-from workers.checkpoint.storage import LocalFolder, StorageFull
+from workers.agent.restart_files import RestartFiles
+from workers.checkpoint.storage import StorageFull
 from workers.contract.agent_messages import OutputsResult
 from workers.contract.messages import FailureClass
+from workers.contract.orders import PrepareFiles
 from workers.files.mirror import Mirror
 from workers.files.outputs import BadOutput, list_outputs, store_outputs
+from workers.files.script_files import SCRIPT_TOPS, show_names
 from workers.files.tree import Changed, Tick
 from workers.system.background import start_thread
 from workers.system.processes import group_processes, inodes_being_written
 
 LOGS_S, FILES_S = 2.0, 5.0  # between copies while ranks run
+WATCH_S = 0.5  # between looks at the script's own checkpoints, and at the files that a restart may overwrite
+WATCH_SHARE = 0.2  # of the time, at most
+QUICK_S = 0.25  # the longest that a recovery from KeepStep's state waits for copies
 STALL_S = 20.0  # without progress, while ranks wait for their restart
 PATIENT_STALL_S = 120.0  # the same when no rank waits
 STORE_PAUSES_S = (1.0, 4.0, 15.0, 60.0)  # between attempts to store outputs; if all fail, the ranks have to run again
@@ -32,9 +40,11 @@ STORE_PAUSES_S = (1.0, 4.0, 15.0, 60.0)  # between attempts to store outputs; if
 class JobFiles:
     """``changed`` is called after each change that the coordinator must learn at once."""
 
-    def __init__(self, ranks: Ranks, changed: Callable[[], None]) -> None:
+    def __init__(self, ranks: Ranks, changed: Callable[[], None], find_parent_url: Callable[[], str | None]) -> None:
+        self._find_parent_url = find_parent_url
+        self._restart: RestartFiles | None = None  # of the newest generation that this node has prepared
         self._ranks, self._changed, self._loop = ranks, changed, asyncio.get_running_loop()
-        self._logs, self._work = ranks.remote_logs, LocalFolder(ranks.logs / "work", ranks.logs)
+        self._logs, self._home = ranks.remote_logs, ranks.logs
         self._mirror = Mirror(ranks.logs, ranks.spec.storage_url, self._say) if self._logs else None
         self._tasks: dict[tuple[str, int], asyncio.Task[Any]] = {}  # by kind and generation
         self._attempt, self._progress_at = ranks.spec.attempt, 0.0
@@ -45,25 +55,95 @@ class JobFiles:
     @property
     def copying(self) -> bool:
         """Whether the end or the start of a generation has to wait for files."""
-        pulls = any(kind == "pull" and of > self._ranks.generation for kind, of in self._tasks)  # until the launch that follows
-        return pulls or any(kind == "stop" and not task.done() for (kind, _), task in self._tasks.items())
+        prepares = any(kind == "prepare" and of > self._ranks.generation for kind, of in self._tasks)  # until the launch that follows
+        return prepares or any(kind == "stop" and not task.done() for (kind, _), task in self._tasks.items())
+
+    @property
+    def doubtful_checkpoint(self) -> str | None:
+        restart = self._current_restart
+        return restart.watch.doubtful if restart and restart.watch else None
+
+    @property
+    def _current_restart(self) -> RestartFiles | None:
+        return self._restart if self._restart and self._restart.order.generation == self._ranks.generation else None
 
     def stopped(self, generation: int) -> None:
         """Copy the last files and logs of a generation whose ranks have ended."""
-        self._cancel(lambda kind, of: kind in ("store", "share", "pull") and of <= generation)
-        if self._mirror is not None:
+        self._cancel(lambda kind, of: kind in ("store", "share", "prepare", "hold", "guard", "watch") and of <= generation)
+        restart = self._current_restart
+        has_copies = restart and (restart.watch or restart.guard.has_copies)
+        if self._mirror is not None or (has_copies and self._ranks.all_succeeded):
             self._once("stop", generation, self._copy_rest)
 
-    async def arrived(self, generation: int, wait_s: float) -> bool:
-        """Get the files that other nodes have saved. Return whether ``generation`` may start. Call again if not."""
-        if self._mirror is None:
-            return True
-        task = self._once("pull", generation, partial(self._pull, self._mirror, generation))
+    async def prepare(self, order: PrepareFiles, wait_s: float) -> tuple[str, ...] | None:
+        """Get the script's files ready, once for each generation. Return the arguments of ``restart.resume``; None: call again."""
+        has_work = self._is_first and (order.generation > 0 or self._ranks.spec.restart.resume)
+        if self._mirror is None and not has_work:
+            return ()
+        task = self._once("prepare", order.generation, partial(self._prepare, order))
         await asyncio.wait([task], timeout=wait_s)
-        if task.done() and (task.cancelled() or not task.result()):
-            self._tasks.pop(("pull", generation), None)
+        if not task.done():
+            return None
+        arguments: tuple[str, ...] | None = None if task.cancelled() else task.result()
+        if arguments is None:
+            self._tasks.pop(("prepare", order.generation), None)
+        return arguments
+
+    @property
+    def _is_first(self) -> bool:
+        return self._ranks.index == self._ranks.spec.lineup[0]
+
+    async def _prepare(self, order: PrepareFiles) -> tuple[str, ...] | None:
+        if self._mirror is not None and not await self._pull(self._mirror, order.generation):
+            return None
+        restart = RestartFiles(self._ranks, order, self._say)
+        if self._is_first and not order.has_state and not await self._choose_checkpoint(restart):
+            return None
+        self._restart = restart
+        if order.generation > 0:
+            may_start = asyncio.Event()
+            self._once("hold", order.generation, partial(self._hold, restart, may_start))
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(may_start.wait(), QUICK_S if order.has_state else None)
+        if restart.watch:
+            follow = partial(restart.follow_saves, partial(self._list_busy, order.generation))
+            self._once("watch", order.generation, partial(self._keep_looking, follow))
+        return restart.arguments
+
+    async def _choose_checkpoint(self, restart: RestartFiles) -> bool:
+        """Return whether the ranks may start. An error must not make them start over."""
+        spec = self._ranks.spec
+        if spec.restart.resume is None:
+            return True
+        try:
+            await self._watched(partial(restart.choose_checkpoint, spec.restart.resume, self._find_parent_url), PATIENT_STALL_S)
+            if self._mirror is not None and len(spec.nodes) > 1:  # the other nodes need what was put back
+                await self._watched(partial(self._mirror.push, (self._attempt, restart.order.generation)), PATIENT_STALL_S)
+        except Exception as error:
+            self._say(f"the ranks wait, because KeepStep cannot prepare the checkpoint of restart.resume.when: {_outlined(error)}")
             return False
-        return task.done()
+        return True
+
+    async def _hold(self, restart: RestartFiles, may_start: asyncio.Event) -> None:
+        generation = restart.order.generation
+        await self._try_keeping(partial(restart.hold, partial(self._loop.call_soon_threadsafe, may_start.set)), PATIENT_STALL_S)
+        may_start.set()
+        if restart.guard.has_copies:
+            self._once("guard", generation, partial(self._keep_looking, restart.guard.keep_overwritten))
+
+    async def _keep_looking(self, work: Callable[[Tick], object]) -> None:
+        took_s = 0.0
+        while True:
+            await asyncio.sleep(max(WATCH_S, took_s / WATCH_SHARE))
+            started = time.monotonic()
+            await self._try_keeping(work, None)
+            took_s = time.monotonic() - started
+
+    async def _try_keeping(self, work: Callable[[Tick], object], stall_s: float | None) -> None:
+        try:
+            await self._watched(work, stall_s)
+        except Exception as error:
+            self._say(f"KeepStep cannot keep copies of the script's files, so they are lost if it overwrites them: {_outlined(error)}")
 
     async def share(self, generation: int) -> OutputsResult:
         """Copy the files of ranks that have succeeded to storage, where the node that stores the outputs finds them."""
@@ -72,8 +152,8 @@ class JobFiles:
 
         def work(tick: Tick) -> None:
             unfinished = mirror.push((self._attempt, generation), tick)
-            for path in (path for files in list_outputs(self._ranks.spec, self._work).values() for path in files):
-                if f"work/{path}" in unfinished:
+            for path in (path for output in list_outputs(self._ranks.spec, self._home).values() for path, _ in output.files.values()):
+                if path in unfinished:
                     raise Changed(f"{path} changed while it was copied")
 
         return await self._result("share", generation, work)
@@ -85,7 +165,11 @@ class JobFiles:
         def work(tick: Tick) -> None:
             if self._mirror is not None:
                 self._mirror.pull(tick, [f"work/{path}" for path in spec.outputs.values()])
-            store_outputs(spec, generation, self._work, tick)
+                if any(output.has_links or not output.files for output in list_outputs(spec, self._home).values()):
+                    self._mirror.pull(tick, SCRIPT_TOPS)  # a link may lead to another node's files
+            if left_out := store_outputs(spec, generation, self._home, tick):
+                why = "they are pipes, or links that are broken, circular, or lead out of the job's folders"
+                self._say(f"the outputs lack {show_names(left_out)}, because {why}. Let the script copy what you need")
 
         return await self._result("store", generation, work)
 
@@ -93,7 +177,10 @@ class JobFiles:
         self._cancel(lambda kind, of: True)
 
     async def settle(self, limit_s: float) -> None:
-        """After ``close``, try to store the last output of the ranks."""
+        """After ``close``, try to store the last output of the ranks, and to remove the copies that were not needed."""
+        if self._restart and self._restart.guard.has_copies:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._try_keeping(self._restart.guard.release, limit_s), limit_s)
         if self._logs is not None:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._try("logs", self._upload_last_logs, limit_s), limit_s)
@@ -129,7 +216,10 @@ class JobFiles:
         return True
 
     async def _copy_rest(self) -> None:
-        assert self._mirror is not None
+        if restart := self._current_restart:
+            await self._try_keeping(restart.finish, STALL_S)
+        if self._mirror is None:
+            return
         last = (self._attempt, self._ranks.generation) if self._ranks.reports() else None
         push = partial(self._mirror.push, last, killed=not self._ranks.all_succeeded)
         await asyncio.gather(self._try("files", push, STALL_S), self._try("logs", self._upload_last_logs, STALL_S))
@@ -140,16 +230,16 @@ class JobFiles:
         self._logs.upload(tick)
 
     def _push_closed_files(self, tick: Tick) -> None:
-        ranks, generation = self._ranks, self._ranks.generation
+        generation = self._ranks.generation
+        if self._mirror is not None and self._ranks.reports() and ("stop", generation) not in self._tasks:
+            self._mirror.push((self._attempt, generation), tick, partial(self._list_busy, generation))
 
-        def writing() -> set[int] | None:
-            """A killed rank closes its files too, so the answer counts only if all ranks are still there afterwards."""
-            inodes = inodes_being_written(group_processes(ranks.spec.job_id))
-            needed = {r.pid for r in ranks.reports() if r.exit_code != 0 and not r.serves}
-            return inodes if ranks.generation == generation and needed <= set(group_processes(ranks.spec.job_id)) else None
-
-        if self._mirror is not None and ranks.reports() and ("stop", generation) not in self._tasks:
-            self._mirror.push((self._attempt, generation), tick, writing)
+    def _list_busy(self, generation: int) -> set[int] | None:
+        """Return the inodes that are being written. A killed rank closes its files too, so return None unless all ranks are still there."""
+        ranks = self._ranks
+        inodes = inodes_being_written(group_processes(ranks.spec.job_id))
+        needed = {r.pid for r in ranks.reports() if r.exit_code != 0 and not r.serves}
+        return inodes if ranks.generation == generation and needed <= set(group_processes(ranks.spec.job_id)) else None
 
     async def _repeat(self, pause_s: float, what: str, work: Callable[[Tick], object]) -> None:
         while True:
@@ -191,12 +281,18 @@ class JobFiles:
         for key in [key for key in self._tasks if matches(*key)]:
             self._tasks.pop(key).cancel()
 
-    def _say(self, text: str) -> None:
+    def _say(self, text: str, reason: EventReason = EventReason.RECORD_INCOMPLETE) -> None:
         """Record an event once. Works from any thread."""
-        note = (next(iter(self._ranks.spec.processes_on(self._ranks.index)), 0), EventReason.RECORD_INCOMPLETE, text)
+        text = text.encode(errors="backslashreplace").decode()  # the job chooses the names of its files
+        note = (next(iter(self._ranks.spec.processes_on(self._ranks.index)), 0), reason, text)
         if note not in self._ranks.notes:
             self._ranks.notes.append(note)
             self._loop.call_soon_threadsafe(self._changed)
+
+
+def _outlined(error: Exception) -> str:
+    """Leave out temporary names, which would make each try a new event."""
+    return re.sub(r"[0-9a-f]{32}|(?<=/fd/)\d+", "*", _described(error))
 
 
 def _described(error: Exception) -> str:

@@ -302,10 +302,9 @@ class Ranks:
         log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number), last_words)
         env = {**self._secrets.values, **rank_environment(self.spec, position, local_rank, order, str(self.shm), self.saved, staged)}
         self.variables[number] = env
+        start = messages.StartRank(number, order.generation, env, list(self._secrets.values), list(exposed(self.spec.env)))
         try:
-            self._link.send(
-                messages.StartRank(number, order.generation, env, list(self._secrets.values), list(exposed(self.spec.env))), (log,)
-            )
+            self._link.send(replace(start, arguments=list(order.arguments)), (log,))
         finally:
             os.close(log)
 

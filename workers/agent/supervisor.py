@@ -131,7 +131,7 @@ class Supervisor:
         self.recorder.start()
         self.profiling = Profiling(self.ranks)
         self.execs = Execs(self.ranks)
-        self.files = JobFiles(self.ranks, self._changed)
+        self.files = JobFiles(self.ranks, self._changed, self.preparation.find_parent_url)
         self.kernels = CompiledKernels(self.ranks)
         self.gpu_memory = GpuMemory(self.ranks)
         self.inbox = Inbox()
@@ -308,6 +308,7 @@ class Supervisor:
             quiet=self.ranks.quiet(),
             missing_files=self._missing,
             copying=self.files.copying,
+            doubtful_checkpoint=self.files.doubtful_checkpoint,
             stacks_of=self.ranks.evidence.asked_at,
             stacks=self.ranks.evidence.stacks,
             notes=tuple(self.ranks.notes),

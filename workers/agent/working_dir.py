@@ -13,6 +13,7 @@ from pathlib import Path
 
 from workers.checkpoint.refusal import explain_refusal
 from workers.checkpoint.storage import LocalFolder, local_path
+from workers.files.script_files import UNPACKED
 from workers.files.tree import locate, walk
 from workers.preparation.bundle import unpack
 from workers.preparation.context import CannotPrepare, UnusableJob
@@ -65,6 +66,7 @@ def _unpack_work(home: LocalFolder, bundle_url: str | None, outputs: Iterable[st
         with new.entered() as handle:
             unpack(bundle_url, path_of(handle))
         _clear_outputs(new, outputs)
+        home.open(UNPACKED, "ab").close()
         home.rename(name, "work")
     except OSError:
         if home.stat("work") is None:  # another node may have been faster

@@ -188,6 +188,7 @@ class AgentStatus:
     preparing: str = ""  # the long work that it does before it can get ready, or at which ``problem`` arose
     input_changed: bool = False  # ``problem`` is that the job's data is not that of its first start
     storage_refused: bool = False  # ``problem`` is that the job may not create its folder
+    doubtful_checkpoint: str | None = None  # fingerprint of the script's own, if the ranks start from one that may be half-written
     copying: bool = False  # the script's files or its logs are on their way to or from an object store
     error: ErrorReport | None = None  # the exception of a launcher or a store that is behind ``problem``
 
@@ -230,6 +231,7 @@ class LaunchOrder:
     parent: InboxAddress | None = None  # in the tree of the rounds
     children: tuple[InboxAddress, ...] = ()
     holders: tuple[InboxAddress, ...] = ()  # only for a resize: all nodes, because each keeps a share of the old ranks' state
+    arguments: tuple[str, ...] = ()  # of ``restart.resume``
 
 
 class Unfit(StrEnum):

@@ -15,6 +15,7 @@ from workers.contract.names import group_key
 from workers.contract.protection import ProtectionState
 
 MAX_GRACE_S = 3600.0
+SAVED_PREFIX = "$KEEPSTEP_CHECKPOINT_DIR/"  # may begin ``restart.resume.when``
 
 # Sections of the job spec, with the same names and units. "auto" leaves a value to KeepStep.
 
@@ -55,6 +56,7 @@ class RestartPolicy:
     stop_on_nan: bool = False
     resume: ResumePolicy | None = None
     min_protection: str = "none"  # a ProtectionLevel
+    keep_gb: float = 10.0
 
 
 @dataclass(frozen=True)

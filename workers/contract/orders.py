@@ -47,6 +47,16 @@ class OpenRendezvous(AgentOrder[tuple[str, int, bool, str]]):
 
 
 @dataclass(frozen=True)
+class PrepareFiles(AgentOrder[tuple[str, ...] | None]):
+    """Get the script's own files ready for ``generation``. Goes to the node of rank 0, so that all ranks get the same checkpoint.
+    Answer with the arguments of ``restart.resume``; None: ask again."""
+
+    generation: int
+    has_state: bool  # the ranks restore a state from KeepStep
+    rejected: str | None = None  # fingerprint of a checkpoint on which the script has failed
+
+
+@dataclass(frozen=True)
 class ReservePorts(AgentOrder[list[str]]):
     """Answer with "host:port" for each rank of the node."""
 

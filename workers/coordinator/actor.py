@@ -19,6 +19,7 @@ from typing import Any
 from ray.exceptions import RayActorError, RayTaskError
 
 from keepstep.frameworks.registry import strategy_of
+from keepstep.protocol.report import Source
 from keepstep.reasons import Reason
 from workers.agent.isolation import isolate
 from workers.agent.ray_settings import copy_parent_settings
@@ -36,6 +37,7 @@ from workers.contract.orders import (
     LaunchRanks,
     OpenExec,
     OpenRendezvous,
+    PrepareFiles,
     ReservePorts,
     ShareFiles,
     ShowStacks,
@@ -67,6 +69,7 @@ from workers.policy.checkpointing import committing
 from workers.policy.group import REPEAT_S, AgentSeen, Group, Note, Observation, Stage
 from workers.policy.lineup import node_report
 from workers.policy.locating import plan_fetches
+from workers.policy.own_checkpoints import find_rejected
 from workers.system.clock import StallDetector, SteadyClock
 
 _log = logging.getLogger(__name__)
@@ -234,7 +237,12 @@ class Coordinator:
     async def _launch(self, action: Launch) -> None:
         spec = self.group.spec
         hosts = tuple(sorted({address for a in self._observation().agents if a.status for address in a.status.addresses}))
-        rendezvous = await self.agents.call_one(spec.lineup[0], OpenRendezvous(action.generation, hosts))
+        files = PrepareFiles(action.generation, action.restore.source != Source.NONE, find_rejected(self.group.failures))
+        rendezvous, arguments = await asyncio.gather(
+            self.agents.call_one(spec.lineup[0], OpenRendezvous(action.generation, hosts)), self.agents.call_one(spec.lineup[0], files)
+        )
+        if arguments is None:
+            return
         peers: tuple[str, ...] = ()
         if strategy_of(spec.framework, spec.strategy).peer_variables:
             by_node = await asyncio.gather(*(self.agents.call_one(index, ReservePorts(action.generation)) for index in spec.lineup))
@@ -243,7 +251,7 @@ class Coordinator:
             return
         order = LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous)
         inboxes = [a.status.inbox for a in self._observation().agents if a.status]
-        orders = wired(replace(order, peers=peers), spec, inboxes)
+        orders = wired(replace(order, peers=peers, arguments=arguments), spec, inboxes)
         await self._send_launches(dict(zip(spec.lineup, orders, strict=True)), hosts)
 
     async def _send_launches(self, orders: Mapping[int, LaunchOrder], hosts: tuple[str, ...]) -> None:

@@ -18,10 +18,11 @@ from keepstep.client.file_paths import is_plain_path
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.storage import RemoteFolder, open_folder
 from workers.files.json_entries import FLAT_OBJECT, STRING, split_entries
+from workers.files.script_files import BACKUP, KEPT, SCRIPT_TOPS
 from workers.system.memory_budget import MemoryBudget
 
 FOLDER, DATA = "files", "data"
-TOPS = ("work", "saved")
+TOPS = (*SCRIPT_TOPS, KEPT, BACKUP)
 INDEX_BYTES = 256 << 20
 Generation = tuple[int, int]  # (attempt, generation): an attempt may repeat numbers that the server never learned of
 NEVER = (0, -1)

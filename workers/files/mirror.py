@@ -22,6 +22,7 @@ from keepstep.client.file_paths import is_plain_path
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.storage import LocalFolder
 from workers.files.index import DATA, FOLDER, NEVER, TOPS, Generation, Index, Version, files_folder, newest, read_indexes
+from workers.files.script_files import BACKUP, SCRIPT_TOPS, is_transient, show_names
 from workers.files.tree import Changed, Tick, is_below, locate, read_unchanged, stamp, walk
 
 STATE = "mirror.json"
@@ -54,7 +55,7 @@ class Mirror:
         with self._locked() as state:
             if state.generation < generation:  # else another agent on this machine was faster, and its ranks may run
                 self._push(state, state.generation, tick, tuple, killed=True)  # what an agent left when it died
-                self._pull(state, tick, TOPS)
+                self._pull(state, tick, (*SCRIPT_TOPS, BACKUP))
                 state.generation = generation
                 self._save(state)
 
@@ -78,7 +79,7 @@ class Mirror:
         if not (changed or deleted or state.index.unfinished) or (busy := writing()) is None:
             return []
         if killed:  # saved first, because storage may accept these files only later
-            state.doubtful = {path: stamp(info) for path, info in changed.items()}
+            state.doubtful = {path: stamp(info) for path, info in changed.items() if path.startswith(SCRIPT_TOPS)}
             self._save(state)
         new, unfinished = {}, [path for path, info in changed.items() if info.st_ino in busy]
         for path in changed.keys() - unfinished:
@@ -119,9 +120,9 @@ class Mirror:
         latest = newest(indexes)
         wanted = {p: version for p, version in latest.items() if version != state.versions.get(p) and any(is_below(p, top) for top in tops)}
         if cut := [path for path, version in wanted.items() if not version.whole]:
-            self._say(f"these files may be incomplete, because ranks were killed while or just after they wrote them: {_some(cut)}")
+            self._say(f"these files may be incomplete, because ranks were killed while or just after they wrote them: {show_names(cut)}")
         if lost := {p for one in indexes for p in one.unfinished if p not in latest or latest[p].generation <= one.generation}:
-            self._say(f"these files are older or missing, because their node was lost while they were being written: {_some(lost)}")
+            self._say(f"these files are older or missing, because their node was lost while they were being written: {show_names(lost)}")
         try:
             for path in sorted(wanted, key=lambda path: bool(wanted[path].data or wanted[path].link)):  # deletions first
                 tick()
@@ -168,11 +169,13 @@ class Mirror:
 
     def _scan(self) -> tuple[dict[str, os.stat_result], list[str]]:
         """Return the files to mirror, and the folders that we cannot look into."""
-        found = {path: info for top in TOPS for path, info in walk(self._root, top) if "/__pycache__/" not in path}
+        found = {path: info for top in TOPS for path, info in walk(self._root, top) if not is_transient(path)}
         if closed := [path for path, info in found.items() if stat.S_ISDIR(info.st_mode)]:
-            self._say(f"these folders stay on their node, because they are mount points, unreadable or too deep: {_some(closed)}")
+            self._say(f"these folders stay on their node, because they are mount points, unreadable or too deep: {show_names(closed)}")
         if odd := [path for path in found if not is_plain_path(path)]:
-            self._say(f"these files stay on their node, because their names have a backslash or invalid UTF-8: {_some(map(repr, odd))}")
+            self._say(
+                f"these files stay on their node, because their names have a backslash or invalid UTF-8: {show_names(map(repr, odd))}"
+            )
         files = {
             path: info
             for path, info in found.items()
@@ -205,8 +208,3 @@ def _ticking(chunks: Iterator[bytes], tick: Tick) -> Iterator[bytes]:
     for chunk in chunks:
         tick()
         yield chunk
-
-
-def _some(paths: Collection[str] | Iterator[str]) -> str:
-    names = sorted(paths)
-    return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")

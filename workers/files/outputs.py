@@ -1,6 +1,7 @@
 """A job's outputs in storage: the files in ``outputs/NAME/``, and their manifest ``outputs/NAME.json``.
 
 The manifest is removed first and written last. Without it, the output does not exist.
+A link is stored as the files that it leads to, but only inside ``work/`` and ``saved/``.
 """
 
 from __future__ import annotations
@@ -8,7 +9,8 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Annotated
 
 from pydantic import Field, TypeAdapter
@@ -16,10 +18,11 @@ from pydantic import Field, TypeAdapter
 from keepstep.client.file_paths import is_plain_path
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.owner import FolderOwner, check
-from workers.checkpoint.storage import LocalFolder, Readable, open_folder
+from workers.checkpoint.storage import Readable, open_folder
 from workers.contract.group_spec import GroupSpec
 from workers.files.json_entries import FLAT_OBJECT, split_entries
-from workers.files.tree import MAX_DEPTH, Tick, locate, read_unchanged, walk
+from workers.files.script_files import ScriptFiles
+from workers.files.tree import MAX_DEPTH, Tick, is_below, locate
 
 FOLDER = "outputs"
 MANIFEST_BYTES = 64 << 20
@@ -43,45 +46,83 @@ class BadOutput(Exception):
     """The script did not leave what ``outputs`` names."""
 
 
-def store_outputs(spec: GroupSpec, generation: int, work: LocalFolder, tick: Tick) -> None:
-    """Copy all outputs from the working directory to storage. Raises BadOutput, Fenced, StorageFull, and the errors of storage."""
-    found = list_outputs(spec, work)
-    if (name := next((name for name, files in found.items() if not files), None)) is not None:
-        raise BadOutput(f"outputs.{name}: {spec.outputs[name]} is missing, empty, or behind a link. Write it there, or correct the path")
+@dataclass
+class Output:
+    """What a node has of one output. Paths are as the script sees them."""
+
+    files: dict[str, tuple[str, os.stat_result]] = field(default_factory=dict)  # by path: the real one in the job's folder, and its facts
+    left_out: list[str] = field(default_factory=list)
+    has_links: bool = False
+
+
+def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: Tick) -> list[str]:
+    """Copy all outputs to storage, and return the paths left out. Raises BadOutput, Fenced, StorageFull, and the errors of storage."""
+    found = list_outputs(spec, home)
+    for name, output in found.items():
+        if not (output.files or output.has_links):
+            raise BadOutput(f"outputs.{name}: {spec.outputs[name]} is missing, empty, or not a file. Write it there, or correct the path")
     outputs, owner = open_folder(spec.storage_url).child(FOLDER), FolderOwner(spec.job_id, spec.attempt, generation)
-    for name, files in found.items():
+    for name, output in found.items():
         check(spec.storage_url, owner)
         tick()  # if storage has stalled, a later try may have stored it all
         outputs.remove(f"{name}.json")
         tick()
         outputs.child(name).remove_all()
         stored = []
-        for path, info in sorted(files.items()):
+        for path, (source, info) in sorted(output.files.items()):
             inside = path[len(spec.outputs[name]) + 1 :] or os.path.basename(path)
             folder, base = locate(outputs.child(name), inside)
-            stored.append(OutputFile(inside, *folder.write(base, read_unchanged(work, path, info, tick))))
+            stored.append(OutputFile(inside, *folder.write(base, ScriptFiles(home).read(source, info, tick))))
         tick()
         check(spec.storage_url, owner)
         outputs.write(f"{name}.json", [_MANIFEST.dump_json({"files": stored})])
+    return [path for output in found.values() for path in output.left_out]
 
 
-def list_outputs(spec: GroupSpec, work: LocalFolder) -> dict[str, dict[str, os.stat_result]]:
-    """Return the files of each output that this node has. Raises BadOutput, OSError."""
-    return {name: _files_of(work, name, top) for name, top in spec.outputs.items()}
+def list_outputs(spec: GroupSpec, home: Path) -> dict[str, Output]:
+    """Return what this node has of each output. Raises BadOutput, OSError."""
+    return {name: _list_output(ScriptFiles(home), name, top) for name, top in spec.outputs.items()}
 
 
-def _files_of(work: LocalFolder, name: str, top: str) -> dict[str, os.stat_result]:
-    files = dict(walk(work, top))
-    if len(files) > MAX_FILES:
-        raise BadOutput(f"outputs.{name}: {top} has {len(files)} files; the limit is {MAX_FILES}. Pack them into an archive")
-    for path, info in files.items():
+def _list_output(files: ScriptFiles, name: str, top: str) -> Output:
+    output = Output()
+    pending: list[tuple[str, tuple[str, ...]]] = [(top, ())]  # a path, and the links that lead to it
+    room = MAX_FILES
+    while pending:
+        path, links = pending.pop()
+        target = files.resolve(files.home / "work" / path)
+        is_linked = target != f"work/{path}" or bool(links)
+        output.has_links |= is_linked
+        is_circular = any(is_below(link, str(target)) for link in links)
+        entries = {} if target is None or is_circular or room < 0 else dict(files.walk(target))
+        problem = _find_problem(path, entries, room)
+        if problem and not links:
+            raise BadOutput(f"outputs.{name}: {problem}")
+        room -= len(entries)
+        if problem or not entries:
+            output.left_out.append(path)
+            continue
+        for source, info in entries.items():
+            below = path + source.removeprefix(str(target))
+            if stat.S_ISREG(info.st_mode):
+                output.files[below] = source, info
+            elif stat.S_ISLNK(info.st_mode):
+                pending.append((below, (*links, source)))
+            else:
+                output.left_out.append(below)
+    return output
+
+
+def _find_problem(top: str, entries: dict[str, os.stat_result], room: int) -> str | None:
+    if len(entries) > room:
+        return f"{top} has {len(entries)} files; the limit is {MAX_FILES}. Pack them into an archive"
+    for source, info in entries.items():
+        path = source.removeprefix("work/")
         if stat.S_ISDIR(info.st_mode):
-            raise BadOutput(f"outputs.{name}: {path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders deep. Move its files")
-        if not stat.S_ISREG(info.st_mode):
-            raise BadOutput(f"outputs.{name}: {path!r} is a link, a pipe or a device. Put the file itself there")
-        if not is_plain_path(path):
-            raise BadOutput(f"outputs.{name}: {path!r} has a backslash or invalid UTF-8 in its name. Rename it")
-    return files
+            return f"{path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders deep. Move its files"
+        if stat.S_ISREG(info.st_mode) and not (is_plain_path(path) and is_plain_path(top)):
+            return f"{path!r} has a backslash or invalid UTF-8 in its name. Rename it"
+    return None
 
 
 def read_manifest(outputs: Readable, name: str) -> list[OutputFile]:

@@ -50,6 +50,7 @@ from workers.policy.incidents import now_training
 from workers.policy.lineup import keep_roster
 from workers.policy.lost_nodes import breaks
 from workers.policy.outputs import await_outputs
+from workers.policy.own_checkpoints import blame_checkpoint
 from workers.policy.protection import judge_protection, remember_protection
 from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
 from workers.policy.restoring import locate, stage
@@ -199,7 +200,7 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
     if verdict is not None:
         if only_secondary(judged) and now < (until := _cause_known_at(seen, verdict.at)):
             return Decision(group, (), "WaitingForCulprit", until)
-        return restart_after(group, ranks, now, verdict)
+        return restart_after(group, ranks, now, blame_checkpoint(verdict, seen, ranks))
     all_exited = len(ranks) == group.spec.world_size and all(r.exit_code == 0 for r in ranks)
     if (
         started_small(group)

@@ -110,7 +110,7 @@ class File(TypedDict):
     """A file of a job."""
 
     path: str
-    """Begins with outputs/NAME/, with work/ for the working directory, or with saved/ for KEEPSTEP_CHECKPOINT_DIR."""
+    """Begins with outputs/NAME/, work/ (the working directory), saved/ (KEEPSTEP_CHECKPOINT_DIR) or kept/ (replaced by a restart)."""
     bytes: int
     xxh3: str | None
     """Its XXH3 checksum of 64 bits, in hex. null in a list if the file lies where the script wrote it."""

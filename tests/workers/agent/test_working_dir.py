@@ -68,7 +68,7 @@ def test_unpacked_below_the_jobs_folder(storage: Path, code: str) -> None:
     assert tree(work) == ["lib/a.py", "run.sh", "train.py"]
     assert (work / "train.py").read_text() == "print(1)\n"
     assert [stat.S_IMODE((work / name).stat().st_mode) & 0o111 for name in ("run.sh", "train.py")] == [0o111, 0]
-    assert sorted(p.name for p in storage.iterdir()) == ["saved", "work"]
+    assert sorted(p.name for p in storage.iterdir()) == [".unpacked", "saved", "work"]
 
 
 def test_without_a_bundle_it_is_empty(storage: Path) -> None:
@@ -106,7 +106,7 @@ def test_the_node_that_is_second_takes_the_directory_of_the_first(storage: Path,
     monkeypatch.setattr(working_dir, "unpack", another_is_faster)
     work = prepare(str(storage), "job-x", code)
     assert tree(work) == ["output.txt"]
-    assert sorted(p.name for p in storage.iterdir()) == ["saved", "work"]
+    assert sorted(p.name for p in storage.iterdir()) == [".unpacked", "saved", "work"]
 
 
 @pytest.mark.parametrize("name", ["keepstep/__init__.py", "keepstep.py", "keepstep/deep/x.txt"])

@@ -50,7 +50,7 @@ def test_a_mount_is_neither_read_nor_written_nor_emptied(home: Path, outside: Pa
     with pytest.raises(Untrusted, match="mount"):
         LocalFolder(mounted).write("data", [b"changed"])
     with pytest.raises(BadOutput, match="mount point"):
-        list_outputs(spec(outputs={"model": "out"}), LocalFolder(home / "work"))
+        list_outputs(spec(outputs={"model": "out"}), home)
     (home / "own").touch()
     LocalFolder(home).remove_all()
     assert not (home / "own").exists()

@@ -57,8 +57,8 @@ def model(tmp_path: Path) -> Path:
     return folder
 
 
-def store(home: Path, tick: Callable[[], object] = lambda: None, **outputs: str) -> None:
-    store_outputs(spec(storage_url=str(home), outputs=outputs or OUTPUTS), 0, LocalFolder(home / "work", home), tick)  # type: ignore[arg-type]
+def store(home: Path, tick: Callable[[], object] = lambda: None, **outputs: str) -> list[str]:
+    return store_outputs(spec(storage_url=str(home), outputs=outputs or OUTPUTS), 0, home, tick)  # type: ignore[arg-type]
 
 
 def test_an_output_is_a_folder_or_a_file_and_replaces_the_one_before(tmp_path: Path, model: Path) -> None:
@@ -78,16 +78,32 @@ def test_an_output_is_a_folder_or_a_file_and_replaces_the_one_before(tmp_path: P
     ("make", "said"),
     [
         (lambda model: None, "missing, empty"),
-        (lambda model: (model / "link").symlink_to("/etc/passwd"), "is a link"),
-        (lambda model: os.mkfifo(model / "pipe"), "a pipe"),
+        (lambda model: os.mkfifo(model / "pipe"), "not a file"),
         (lambda model: (model / "caf\udce9").touch(), "invalid UTF-8"),
-        (lambda model: ((model / "w").touch(), model.parent.rename(model.parents[1] / "x"), model.parent.symlink_to("x")), "behind a link"),
     ],
 )
 def test_a_bad_output_is_refused(tmp_path: Path, model: Path, make: Callable[[Path], object], said: str) -> None:
     make(model)
     with pytest.raises(BadOutput, match=f"outputs.model: .*{said}"):
         store(tmp_path)
+
+
+def test_links_are_stored_as_their_files_but_never_lead_out_of_the_job(tmp_path: Path, model: Path) -> None:
+    for path in (model / "v2/w", tmp_path / "saved/vocabulary", tmp_path / "logs/private"):
+        path.parent.mkdir()
+        path.write_text(path.name)
+    good = {"best": "v2", "w": "best/w", "words": tmp_path / "saved/vocabulary"}
+    bad = {"users": "/etc/passwd", "etc": "/etc", "ours": "../../../logs", "broken": "v1", "itself": "itself", "up": ".."}
+    for name, target in (good | bad).items():
+        (model / name).symlink_to(str(target))
+    os.mkfifo(model / "pipe")
+    assert sorted(store(tmp_path)) == sorted(f"out/model/{name}" for name in (*bad, "pipe"))
+    stored = tmp_path / "outputs/model"
+    contents = {file.path: (stored / file.path).read_text() for file in read_manifest(LocalFolder(stored.parent), "model")}
+    assert contents == {"best/w": "w", "v2/w": "w", "w": "w", "words": "vocabulary"}
+    assert not any(path.is_symlink() for path in stored.rglob("*"))
+    assert store(tmp_path, behind="out/model/best/w", outside="out/model/etc/passwd") == ["out/model/etc/passwd"]
+    assert (tmp_path / "outputs/behind/w").read_text() == "w"
 
 
 def test_a_file_that_changes_or_an_old_attempt_leaves_no_manifest(tmp_path: Path, model: Path) -> None:

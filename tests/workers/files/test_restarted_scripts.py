@@ -1,0 +1,135 @@
+"""Real groups restart scripts that save their own files, and that are killed in the middle of a save."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import zipfile
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keepstep.client.commands import words
+from orchestrator.jobs.files import JobFiles
+from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
+from tests.workers.local_agents import led_spec
+from tests.workers.local_group import Group
+from workers.agent.working_dir import home_of
+from workers.checkpoint.storage import open_folder
+from workers.contract.group_spec import ResumePolicy
+from workers.contract.messages import Outcome
+from workers.policy.group import Stage
+
+pytestmark = pytest.mark.slow
+
+PRELUDE = """
+import os, pickle, sys, time
+from pathlib import Path
+rank, generation = int(os.environ["KEEPSTEP_RANK"]), int(os.environ["KEEPSTEP_GENERATION"])
+def kill(): os.kill(os.getpid(), 9)
+"""
+IN_PLACE = """
+if sys.argv[1:] == ["--continue"]:
+    Path(f"result-{rank}").write_text(Path("state").read_text())
+    sys.exit()
+time.sleep(600 * rank)
+Path("state").write_text("step 7")
+while "copy" not in Path("../backup/record.json").read_text():
+    time.sleep(0.02)
+with open("state", "w"):
+    kill()
+"""
+GROWING = """
+if generation == 0:
+    Path("step-1").write_bytes(pickle.dumps("one"))
+    with open("step-2", "wb", buffering=0) as file:
+        file.write(pickle.dumps("two" * 99)[:-9])
+        kill()
+Path("result").write_text(pickle.loads(Path(sys.argv[1].removeprefix("from=")).read_bytes()))
+"""
+CONTINUE = ResumePolicy("state", ("--continue",))
+FROM_NEWEST = ResumePolicy("step-*", ("from={newest}",))
+
+
+class Jobs:
+    """Runs one group after the other. The attributes are those of the last."""
+
+    def __init__(self, folder: Path, patch: pytest.MonkeyPatch) -> None:
+        self.folder, self.patch = folder, patch
+
+    def run(self, script: str, resume: ResumePolicy | None, **changes: Any) -> Outcome | None:
+        with zipfile.ZipFile(bundle := self.folder / "code.zip", "w") as packed:
+            packed.writestr("train.py", PRELUDE + script)
+        spec = led_spec(self.folder / "job", bundle_url=str(bundle), **changes)
+        self.spec = replace(spec, restart=replace(spec.restart, resume=resume))
+        asyncio.run(self._run())
+        if spec.storage_url.startswith("s3:"):
+            shutil.rmtree(home_of(spec.storage_url, spec.job_id), ignore_errors=True)
+        self.events = "\n".join(f"{event.reason}: {event.message}" for event in self.group.events)
+        return self.group.outcome
+
+    async def _run(self) -> None:
+        running = Group(self.spec, self.patch)
+        try:
+            await running.until(lambda: running.coordinator.group.stage is Stage.ENDED, within=100)
+            self.group = running.coordinator.group
+        finally:
+            running.kill()
+            await running.lose_agents()
+
+    def download(self, path: str) -> bytes:
+        files = JobFiles(self.spec.job_id, self.spec.storage_url, self.spec.outputs)
+        file = files.get(path)
+        return b"".join(files.read(file, 0, file.bytes))
+
+
+@pytest.fixture
+def jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Jobs:
+    return Jobs(tmp_path, monkeypatch)
+
+
+def test_all_nodes_go_on_from_the_last_whole_copy(jobs: Jobs) -> None:
+    assert jobs.run(IN_PLACE, CONTINUE, nodes=2) is Outcome.SUCCEEDED
+    assert jobs.download("work/result-0") == jobs.download("work/result-1") == b"step 7"
+    assert "StateUnusable: the script's checkpoint state is not used, because it is empty" in jobs.events
+    assert [path.name for top in ("held", "backup") for path in (jobs.folder / "job" / top).iterdir()] == ["record.json"]
+
+
+@pytest.mark.parametrize("storage", ["disk", pytest.param("s3", marks=pytest.mark.exhaustive)])
+def test_a_retry_and_a_new_attempt_get_it_too(jobs: Jobs, storage: str, request: pytest.FixtureRequest) -> None:
+    root = request.getfixturevalue("s3_url") if storage == "s3" else jobs.folder
+    assert jobs.run(IN_PLACE, CONTINUE, storage_url=f"{root}/first", max_infrastructure=0) is Outcome.FAILED
+    open_folder(f"{root}/first").remove("outcome.json")  # as if the attempt had been lost
+    retry = {"storage_url": f"{root}/retry", "parent_url": f"{root}/first"}
+    attempt = {"storage_url": f"{root}/first", "job_id": jobs.spec.job_id, "attempt": 2, "first_generation": 1}
+    for changes in (retry, attempt):
+        assert jobs.run(IN_PLACE, CONTINUE, max_infrastructure=0, **changes) is Outcome.SUCCEEDED
+        assert jobs.download("work/result-0") == b"step 7"
+
+
+def test_a_script_that_fails_on_the_newest_gets_the_one_before(jobs: Jobs) -> None:
+    assert jobs.run(GROWING, FROM_NEWEST, command=tuple(words('cd . && exec python train.py "$@"'))) is Outcome.SUCCEEDED
+    assert jobs.download("work/result") == b"one"
+    assert "step-2 is not used, because the script failed on it" in jobs.events
+
+
+def test_a_script_that_always_fails_is_excused_only_once(jobs: Jobs) -> None:
+    assert jobs.run(GROWING + "1 / 0", FROM_NEWEST) is Outcome.FAILED
+    assert (jobs.group.reason, jobs.group.generation) == ("UserError", 2)
+
+
+@pytest.mark.parametrize("storage", ["disk", pytest.param("s3", marks=pytest.mark.exhaustive)])
+def test_a_script_that_starts_over_keeps_its_file_and_succeeds_with_links(jobs: Jobs, storage: str, request: pytest.FixtureRequest) -> None:
+    script = """
+Path("scores.csv").write_text(f"from {generation}")
+generation or kill()
+os.mkdir("out"), os.symlink("../scores.csv", "out/scores"), os.symlink("/etc/passwd", "out/users")
+"""
+    root = request.getfixturevalue("s3_url") if storage == "s3" else jobs.folder
+    assert jobs.run(script, None, storage_url=f"{root}/job", outputs={"all": "out"}) is Outcome.SUCCEEDED
+    assert jobs.download("kept/before-generation-1/work/scores.csv") == b"from 0"
+    assert jobs.download("outputs/all/scores") == b"from 1"
+    assert "FilesKept" in jobs.events
+    assert "the outputs lack out/users" in jobs.events

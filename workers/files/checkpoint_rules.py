@@ -1,0 +1,71 @@
+"""PURE: rules for the checkpoints that a script saves itself: which is the newest, and which looks half-written."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+
+JITTER_NS = 50_000_000  # ranks that save at once finish in any order
+
+
+@dataclass(frozen=True)
+class OwnCheckpoint:
+    """A file or a folder that matches ``restart.resume.when``. Names are those of ``ScriptFiles``."""
+
+    path: str  # as the pattern has matched it
+    name: str  # where the script writes it
+    stored_at: str  # ``name``, unless it is a backup
+    files: dict[str, tuple[int, int]]  # size and time in ns, by what follows the name; "" for a single file
+    written_ns: int  # 0: it came with the job's code
+
+    @property
+    def is_folder(self) -> bool:
+        return "" not in self.files
+
+    @property
+    def bytes(self) -> int:
+        return sum(size for size, _ in self.files.values())
+
+    @property
+    def fingerprint(self) -> str:
+        return hashlib.sha256(ascii((self.name, sorted(self.files.items()))).encode()).hexdigest()[:16]
+
+    def list_rewritten(self, earlier: OwnCheckpoint) -> list[str]:
+        return [file for file, facts in earlier.files.items() if self.files.get(file, facts) != facts]
+
+
+def sort_newest_first(checkpoints: Iterable[OwnCheckpoint]) -> list[OwnCheckpoint]:
+    """Sort by time, and then by the numbers in the name."""
+    return sorted(checkpoints, key=lambda one: (one.written_ns, [*map(int, re.findall(r"\d+", one.name))], one.name), reverse=True)
+
+
+def find_gap(checkpoint: OwnCheckpoint, older: Sequence[OwnCheckpoint], unverified: Collection[str]) -> str | None:
+    """Return why it looks half-written beside the one before it. ``unverified``: its files that may be cut short."""
+    series = re.sub(r"\d+", "", checkpoint.name)
+    before = next((one for one in older if one.bytes and re.sub(r"\d+", "", one.name) == series), None)
+    if before is None:
+        return None
+    if len(checkpoint.files) < len(before.files):
+        return f"it has only {len(checkpoint.files)} of the {len(before.files)} files of the one before"
+    for file in before.files.keys() & unverified:
+        size, written_ns = checkpoint.files[file]
+        if size < before.files[file][0] and (size == 0 or written_ns == checkpoint.written_ns):
+            return f"{checkpoint.path}{file} was written last, and is shorter than the one before"
+    if before.name == checkpoint.name and (stale := _find_stale_file(checkpoint, before)):
+        return f"{checkpoint.path}{stale} is still from an earlier save"
+    return None
+
+
+def _find_stale_file(folder: OwnCheckpoint, before: OwnCheckpoint) -> str | None:
+    """Return a file that a save in place has not reached. ``before`` shows their order, but may be several saves older."""
+    old = {file: written_ns for file, (_, written_ns) in before.files.items() if file in folder.files}
+    rewritten = folder.list_rewritten(before)
+    if not rewritten:
+        return None
+    began_ns = min(old[file] for file in rewritten)
+    restarted_ns = max(folder.files[file][1] for file in rewritten if old[file] == began_ns)
+    oldest_ns = restarted_ns - (max(old.values()) - began_ns) - JITTER_NS
+    expected = (file for file in old if old[file] >= began_ns)
+    return next((file for file in expected if folder.files[file] == before.files[file] or folder.files[file][1] < oldest_ns), None)

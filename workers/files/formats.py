@@ -1,0 +1,51 @@
+"""Tells from its structure whether a file was written to its end. Nothing is unpickled, and only headers and ends are read."""
+
+from __future__ import annotations
+
+import json
+import os
+import zipfile
+from typing import BinaryIO
+
+MAX_JSON_BYTES = 16 << 20
+_ZIP = b"PK\x03\x04"  # torch.save, .keras and .npz
+
+
+def is_whole(file: BinaryIO, name: str) -> bool | None:
+    """Return None if the format cannot tell. Raises OSError."""
+    size = file.seek(0, os.SEEK_END)
+    file.seek(0)
+    head = file.read(8)
+    if head.startswith(_ZIP):
+        return _check_zip(file)
+    if name.endswith(".safetensors"):
+        return _check_safetensors(file, int.from_bytes(head, "little"), size)
+    if name.endswith(".json") and head.startswith((b"{", b"[")) and size <= MAX_JSON_BYTES:
+        return _check_json(head + file.read(size))
+    return None
+
+
+def _check_zip(file: BinaryIO) -> bool | None:
+    try:
+        return zipfile.is_zipfile(file)  # looks for the record that is written last
+    except zipfile.BadZipFile:
+        return None
+
+
+def _check_safetensors(file: BinaryIO, header_bytes: int, size: int) -> bool | None:
+    if header_bytes > MAX_JSON_BYTES:
+        return None
+    try:
+        header = json.loads(file.read(header_bytes))
+        ends = [int(entry["data_offsets"][1]) for key, entry in header.items() if key != "__metadata__"]
+    except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
+        return False
+    return size >= 8 + header_bytes + max(ends, default=0)
+
+
+def _check_json(data: bytes) -> bool | None:
+    try:
+        json.loads(data)
+    except (ValueError, RecursionError):
+        return None if data.rstrip().endswith((b"}", b"]")) else False  # it may have a value on each line
+    return True

@@ -1,0 +1,176 @@
+"""Keeps the files that a restarted script overwrites or deletes.
+
+Before a restart, the files that the job has written are copied to ``held/GENERATION/``. A copy moves to ``kept/`` once its file has lost
+those bytes. The other copies are removed at the end. Nothing leaves ``kept/``, so later restarts cannot push out a good copy.
+
+The folders are the only state. A generation takes over by renaming the folder, so an agent that has been replaced finds nothing to remove.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
+from pathlib import Path
+
+from keepstep.reasons import EventReason
+from workers.checkpoint.confinement import find_root
+from workers.checkpoint.storage import CHUNK
+from workers.files.script_files import GB, KEPT, OUTSIDE, SCRIPT_TOPS, ScriptFiles, describe_limit, is_transient, show_name, show_names
+from workers.files.tree import Changed, Tick, is_below
+
+HELD = "held"
+MAX_FILES = 2000
+MAX_SEARCHED = 100_000  # files below one folder
+QUICK_BYTES, QUICK_FILES = 16 << 20, 50  # even a fast recovery waits for these
+TAIL_BYTES = 1 << 20  # compared while ranks run, because a log changes all the time
+Say = Callable[[str, EventReason], None]
+
+
+def select_newest(files: Mapping[str, os.stat_result], room: int) -> list[str]:
+    """Return the newest files that fit into ``room`` bytes, the smallest first. PURE."""
+    chosen: list[str] = []
+    for name in sorted(files, key=lambda name: -files[name].st_mtime_ns):
+        if files[name].st_size <= room and len(chosen) < MAX_FILES:
+            chosen.append(name)
+            room -= files[name].st_size
+    return sorted(chosen, key=lambda name: files[name].st_size)
+
+
+def find_named_places(files: ScriptFiles, words: Iterable[str]) -> Iterator[str]:
+    """Yield the user's own files and folders outside the job that ``words`` name, as in ``--out=/scratch/run``."""
+    for path in {word.rpartition("=")[2].strip("'\"") for text in words for word in (text, *text.split())}:
+        with contextlib.suppress(OSError):
+            name = files.resolve(Path(path)) if path.startswith("/") else None
+            info = files.stat(name) if name and is_below(name, OUTSIDE) else None
+            if name and info and info.st_uid == os.geteuid() and not info.st_mode & stat.S_ISVTX:  # /tmp is everyone's
+                yield name
+
+
+class OverwriteGuard:
+    """Guards earlier files against one generation. All methods block, and raise OSError."""
+
+    def __init__(self, files: ScriptFiles, generation: int, keep_gb: float, say: Say) -> None:
+        self._files, self._generation, self._keep_gb, self._say = files, generation, keep_gb, say
+        self._top = f"{HELD}/{generation}"
+        self.has_copies = False
+
+    def hold(self, places: Iterable[str], tick: Tick, before_slow_copy: Callable[[], None] = lambda: None) -> None:
+        """Copy what the job has written in its own folders and in ``places``."""
+        self._take_over(tick)
+        written = dict(found for top in (*SCRIPT_TOPS, *places) for found in self._list_written(top, tick))
+        held = self._list_held()
+        chosen = self._select(written, held)
+        self.has_copies = bool(chosen or held)
+        missed, copied_bytes = [], 0
+        for number, name in enumerate(name for name in chosen if not _is_same(held.get(name), written[name])):
+            copied_bytes += written[name].st_size
+            if copied_bytes > QUICK_BYTES or number >= QUICK_FILES:
+                before_slow_copy()
+            try:
+                self._copy(name, written[name], held.get(name), tick)
+            except (Changed, PermissionError):
+                missed.append(name)
+        if missed:
+            text = f"these files have no copy from before the restart, because they changed first or are unreadable: {show_names(missed)}"
+            self._say(text, EventReason.RECORD_INCOMPLETE)
+
+    def keep_overwritten(self, tick: Tick, thorough: bool = False) -> None:
+        """Give the user the copies of files that have lost bytes. Unless ``thorough``, compare only the end of a large copy."""
+        self._keep([name for name, copy in self._list_held().items() if not self._has_survived(name, copy, tick, thorough)])
+
+    def release(self, tick: Tick) -> None:
+        """Remove the copies that were not needed. Call it when no restart follows."""
+        self.keep_overwritten(tick, thorough=True)
+        with contextlib.suppress(FileNotFoundError):
+            self._files.move(self._top, f"{self._top}.released")
+        self._files.remove(f"{self._top}.released")
+        self.has_copies = False
+
+    def _take_over(self, tick: Tick) -> None:
+        for name in self._files.root.child(HELD).folders():
+            if not name.isdecimal():
+                self._files.remove(f"{HELD}/{name}")
+                continue
+            earlier = OverwriteGuard(self._files, int(name), self._keep_gb, self._say)
+            earlier.keep_overwritten(tick)
+            if self._files.stat(self._top) is None:
+                with contextlib.suppress(FileNotFoundError):  # its agent has just released it
+                    self._files.move(earlier._top, self._top)
+            elif int(name) < self._generation:
+                earlier.release(tick)
+
+    def _list_written(self, top: str, tick: Tick) -> Iterator[tuple[str, os.stat_result]]:
+        start_ns = self._files.read_start_ns()
+        found = self._files.walk(top)
+        for name, info in islice(found, MAX_SEARCHED):
+            tick()
+            is_written = stat.S_ISREG(info.st_mode) and info.st_size and info.st_ctime_ns > start_ns and not is_transient(name)
+            if is_written and not (is_below(top, OUTSIDE) and _is_foreign(name, top, info)):
+                yield name, info
+        if next(found, None):
+            text = f"{show_name(top)} has over {MAX_SEARCHED} files, so a restart may overwrite some without a copy. Move data to `inputs`"
+            self._say(text, EventReason.RECORD_INCOMPLETE)
+
+    def _list_held(self) -> dict[str, os.stat_result]:
+        return {name.removeprefix(f"{self._top}/"): info for name, info in self._files.walk(self._top) if not is_transient(name)}
+
+    def _select(self, written: Mapping[str, os.stat_result], held: Mapping[str, os.stat_result]) -> list[str]:
+        """Choose the files to hold, and remove the copies that must make room for newer ones."""
+        allowed = int(self._keep_gb * GB) - sum(info.st_size for _, info in self._files.walk(KEPT))
+        available = self._files.measure_spare_bytes() + sum(info.st_size for info in held.values())
+        chosen = select_newest(written, min(allowed, available))
+        left_out = written.keys() - chosen
+        for name in left_out:
+            if _is_same(held.get(name), written[name]):
+                self._files.remove(f"{self._top}/{name}")
+        if left_out:
+            limits = f"Copies are limited to {MAX_FILES} files, {describe_limit(self._keep_gb)}"
+            text = f"these files are lost if the restarted script overwrites them: {show_names(left_out)}. {limits}. Download what you need"
+            self._say(text, EventReason.RECORD_INCOMPLETE)
+        return chosen
+
+    def _copy(self, name: str, info: os.stat_result, earlier: os.stat_result | None, tick: Tick) -> None:
+        if earlier and not self._has_survived(name, earlier, tick, thorough=True):
+            self._keep([name])
+        with self._files.creating(f"{self._top}/{name}") as temporary:
+            self._files.write(temporary, self._files.read(name, info, tick), info.st_mtime_ns, durable=info.st_size > QUICK_BYTES)
+
+    def _has_survived(self, name: str, copy: os.stat_result, tick: Tick, thorough: bool) -> bool:
+        """Return whether a file still begins with the bytes of its copy."""
+        tick()
+        info = self._files.stat(name)
+        if info is None or not stat.S_ISREG(info.st_mode) or info.st_size < copy.st_size:
+            return False
+        if _is_same(copy, info):
+            return True
+        start = 0 if thorough else max(0, copy.st_size - TAIL_BYTES)
+        with contextlib.suppress(FileNotFoundError), self._files.open(name) as new, self._files.open(f"{self._top}/{name}") as old:
+            old.seek(start)
+            new.seek(start)
+            while (chunk := old.read(CHUNK)) and chunk == new.read(len(chunk)):
+                tick()
+            return not chunk
+        return False
+
+    def _keep(self, names: Iterable[str]) -> None:
+        kept = []
+        for name in names:
+            target = self._files.choose_kept_name(name, f"before-generation-{self._generation}")
+            with contextlib.suppress(FileNotFoundError):  # another agent on this machine was faster
+                self._files.move(f"{self._top}/{name}", target)
+                kept.append(target)
+        if kept:
+            text = f"the script replaced or deleted files from before its restart. `keepstep download` has the old ones: {show_names(kept)}"
+            self._say(text, EventReason.FILES_KEPT)
+
+
+def _is_same(copy: os.stat_result | None, info: os.stat_result) -> bool:
+    return copy is not None and (copy.st_size, copy.st_mtime_ns) == (info.st_size, info.st_mtime_ns)
+
+
+def _is_foreign(name: str, top: str, info: os.stat_result) -> bool:
+    """Return whether a file belongs to another user or job, or is hidden, as credentials are."""
+    return info.st_uid != os.geteuid() or find_root(Path(name)) is not None or "/." in name.removeprefix(top)

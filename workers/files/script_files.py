@@ -1,0 +1,137 @@
+"""Names, lists and copies the files that a script writes.
+
+A name is a path in the job's folder, such as ``work/best.pt``, or ``outside/`` and an absolute path. No access follows a link.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import uuid
+from collections.abc import Iterable, Iterator
+from io import FileIO
+from itertools import count
+from pathlib import Path
+
+from workers.checkpoint.storage import LocalFolder, Untrusted
+from workers.files.tree import Tick, is_below, locate, read_unchanged, walk
+
+SCRIPT_TOPS = ("work", "saved")
+KEPT = "kept"  # what restarts have replaced, for the user
+BACKUP = "backup"  # the last whole copy of the script's own checkpoint
+OUTSIDE = "outside"
+UNPACKED = ".unpacked"  # an empty file that is newer than the job's code, and older than all that the job writes
+DISK_SHARE = 0.25  # of the free space, so that our copies never fill the disk
+GB = 1 << 30
+
+
+class ScriptFiles:
+    """``reaches_outside``: the job has our rights and our view of the machine, so it is not in a container. Methods raise OSError."""
+
+    def __init__(self, home: Path, reaches_outside: bool = False) -> None:
+        self.home = home
+        self.root = LocalFolder(home, home)
+        self._reaches_outside = reaches_outside
+
+    def resolve(self, path: Path) -> str | None:
+        """Return the name of what ``path`` leads to; None if that is out of reach, or ours."""
+        real = Path(os.path.realpath(path))
+        home = Path(os.path.realpath(self.home))
+        if real.is_relative_to(home):
+            name = str(real.relative_to(home))
+            return name if name.partition("/")[0] in SCRIPT_TOPS else None
+        return f"{OUTSIDE}{real}" if self._reaches_outside and not home.is_relative_to(real) else None
+
+    def _split(self, name: str) -> tuple[LocalFolder, str]:
+        if not is_below(name, OUTSIDE):
+            return self.root, name
+        if not self._reaches_outside:
+            raise Untrusted(f"{show_name(name)} is outside the job's folder")
+        return LocalFolder(Path("/")), name.removeprefix(f"{OUTSIDE}/")
+
+    def walk(self, top: str) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield all but folders at or below ``top``, like ``tree.walk``."""
+        root, path = self._split(top)
+        for found, info in walk(root, path):
+            yield top + found.removeprefix(path), info
+
+    def stat(self, name: str) -> os.stat_result | None:
+        """Return None if it is missing or behind a link."""
+        with contextlib.suppress(Untrusted):
+            folder, base = locate(*self._split(name))
+            return folder.stat(base)
+        return None
+
+    def open(self, name: str) -> FileIO:
+        folder, base = locate(*self._split(name))
+        return folder.open(base)
+
+    def read(self, name: str, listed: os.stat_result, tick: Tick) -> Iterator[bytes]:
+        """Raises Changed too."""
+        return read_unchanged(*self._split(name), listed, tick)
+
+    def write(self, name: str, chunks: Iterable[bytes], written_ns: int, durable: bool = True) -> None:
+        """Write a file with the given time. The name should be a temporary one."""
+        folder, base = locate(*self._split(name))
+        folder.make()
+        with folder.open(base, "xb") as raw, open(raw.fileno(), "wb", closefd=False) as file:
+            file.writelines(chunks)
+            file.flush()
+            os.utime(file.fileno(), ns=(written_ns, written_ns))
+            if durable:
+                os.fsync(file.fileno())
+
+    @contextlib.contextmanager
+    def creating(self, name: str) -> Iterator[str]:
+        """Yield a temporary name for a file or a folder, which gets ``name`` once it is whole."""
+        temporary = f"{os.path.dirname(name)}/.keepstep-part-{uuid.uuid4().hex}"
+        try:
+            yield temporary
+            self.move(temporary, name)
+        except BaseException:
+            self.remove(temporary)
+            raise
+
+    def move(self, name: str, new_name: str) -> None:
+        source, base = locate(*self._split(name))
+        target, new_base = locate(*self._split(new_name))
+        target.make()
+        with source.entered() as old, target.entered() as new:
+            os.replace(base, new_base, src_dir_fd=old, dst_dir_fd=new)
+
+    def remove(self, name: str) -> None:
+        root, path = self._split(name)
+        root.child(path).remove_all()
+
+    def choose_kept_name(self, name: str, label: str) -> str:
+        """Return a free name in ``kept/``, so that a later copy never replaces an earlier one."""
+        names = (f"{KEPT}/{label}{f'-{number}' if number > 1 else ''}/{name}" for number in count(1))
+        return next(one for one in names if self.stat(one) is None)
+
+    def read_start_ns(self) -> int:
+        """Return the time of the file system before which the job wrote nothing here."""
+        info = self.stat(UNPACKED)
+        return info.st_mtime_ns if info else 0
+
+    def measure_spare_bytes(self) -> int:
+        return int(shutil.disk_usage(self.home).free * DISK_SHARE)
+
+
+def is_transient(name: str) -> bool:
+    """Return whether it is bytecode, or a copy that is not whole yet."""
+    return "/__pycache__/" in name or "/.keepstep-part-" in name
+
+
+def show_name(name: str) -> str:
+    """Return a name for messages."""
+    return name.removeprefix(OUTSIDE)
+
+
+def show_names(names: Iterable[str]) -> str:
+    shown = sorted(map(show_name, names))
+    return ", ".join(shown[:5]) + (f" and {len(shown) - 5} more" if len(shown) > 5 else "")
+
+
+def describe_limit(keep_gb: float) -> str:
+    return f"restart.keep_gb = {keep_gb:g} and {DISK_SHARE * 100:g} % of the free disk space"
