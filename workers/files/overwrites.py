@@ -24,6 +24,7 @@ from workers.files.tree import Changed, Tick, is_below
 HELD = "held"
 MAX_FILES = 2000
 MAX_SEARCHED = 100_000  # files below one folder
+MAX_SEARCHED_OUTSIDE = 5000  # such a folder may be a dataset
 QUICK_BYTES, QUICK_FILES = 16 << 20, 50  # even a fast recovery waits for these
 TAIL_BYTES = 1 << 20  # compared while ranks run, because a log changes all the time
 Say = Callable[[str, EventReason], None]
@@ -105,13 +106,14 @@ class OverwriteGuard:
     def _list_written(self, top: str, tick: Tick) -> Iterator[tuple[str, os.stat_result]]:
         start_ns = self._files.read_start_ns()
         found = self._files.walk(top)
-        for name, info in islice(found, MAX_SEARCHED):
+        limit = MAX_SEARCHED_OUTSIDE if is_below(top, OUTSIDE) else MAX_SEARCHED
+        for name, info in islice(found, limit):
             tick()
             is_written = stat.S_ISREG(info.st_mode) and info.st_size and info.st_ctime_ns > start_ns and not is_transient(name)
             if is_written and not (is_below(top, OUTSIDE) and _is_foreign(name, top, info)):
                 yield name, info
         if next(found, None):
-            text = f"{show_name(top)} has over {MAX_SEARCHED} files, so a restart may overwrite some without a copy. Move data to `inputs`"
+            text = f"{show_name(top)} has over {limit} files, so a restart may overwrite some without a copy. Move data to `inputs`"
             self._say(text, EventReason.RECORD_INCOMPLETE)
 
     def _list_held(self) -> dict[str, os.stat_result]:
