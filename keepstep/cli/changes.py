@@ -24,8 +24,6 @@ TEXT_FIELDS: dict[str, type] = {
     **dict.fromkeys(("command", "success.files", "trial.pauses", "resources.gpu_type", "runtime.packages", "runtime.setup"), list),
     **dict.fromkeys(("left_out", "env", "secrets", "labels", "inputs", "outputs", "resources.node_labels"), dict),
     "after": list,
-    "restart.resume.when": str,
-    "restart.resume.args": list,
     "sweep.parameters": dict,
     "study.metric": str,
     "study.nodes": list,
@@ -73,9 +71,9 @@ def _from_environment(name: str) -> str:
 
 def _find_text_type(name: str) -> type | None:
     """Return str, list or dict if the field holds text, or else None."""
-    if name.startswith(("env.", "secrets.", "labels.", "resources.node_labels.")) or name == "sweep.metric.name":
+    if name.startswith(("env.", "secrets.", "labels.", "resources.node_labels.")) or name in ("sweep.metric.name", "restart.resume.when"):
         return str
-    if name.startswith("sweep.parameters."):
+    if name.startswith("sweep.parameters.") or name == "restart.resume.args":
         return list
     return TEXT_FIELDS.get(name)
 

@@ -74,6 +74,7 @@ class Jobs:
         running = Group(self.spec, self.patch)
         try:
             await running.until(lambda: running.coordinator.group.stage is Stage.ENDED, within=100)
+            await running.until(lambda: open_folder(self.spec.storage_url).size("outcome.json"))
             self.group = running.coordinator.group
         finally:
             running.kill()
@@ -105,7 +106,7 @@ def test_a_retry_and_a_new_attempt_get_it_too(jobs: Jobs, storage: str, request:
     retry = {"storage_url": f"{root}/retry", "parent_url": f"{root}/first"}
     attempt = {"storage_url": f"{root}/first", "job_id": jobs.spec.job_id, "attempt": 2, "first_generation": 1}
     for changes in (retry, attempt):
-        assert jobs.run(IN_PLACE, CONTINUE, max_infrastructure=0, **changes) is Outcome.SUCCEEDED
+        assert jobs.run(IN_PLACE, CONTINUE, max_infrastructure=0, **changes) is Outcome.SUCCEEDED, jobs.events
         assert jobs.download("work/result-0") == b"step 7"
 
 
