@@ -29,6 +29,7 @@ from keepstep.protocol.rank_config import RankConfig, read_environment
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.claim import claim
+from keepstep.rank.protection import step_down
 from keepstep.rank.roles import serves
 from keepstep.rank.session import COUNTING, Session
 from keepstep.rank.step_calls import note_calls, repeated_loop
@@ -168,7 +169,7 @@ def start(framework: str | None = None, strategy: str | None = None) -> Run:
     ``framework`` is "pytorch", "tensorflow", "jax" or "plain". It defaults to the job's framework, then to the one that is imported.
     ``strategy`` is for a script that works with only one, also when it runs alone. In a serving rank, this call never returns.
     Further calls end the current stage, and return the same object.
-    Raises BadEnvironment, RuntimeError, and NestedLauncher if another launcher started several processes for this rank.
+    Raises BadEnvironment, RuntimeError, and NestedLauncher if another process has started as this rank.
     """
     global started_by_script
     started_by_script = _start(framework, strategy, may_seed=True)
@@ -181,10 +182,13 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
         _started._session.end_stage()
         return _started
     environment = read_environment()
-    claim(environment)
+    if mismatch := claim(environment):
+        step_down(mismatch)
+        environment = read_environment({name: value for name, value in os.environ.items() if not name.startswith("KEEPSTEP_")})
     if strategy is not None:
         framework = framework_of(strategy)
-        if environment.shm and environment.strategy != strategy:
+        is_same = environment.strategy == strategy or {environment.strategy, strategy} == {"auto", "ddp"}
+        if environment.shm and not is_same:
             raise RuntimeError(f"keepstep.start: this script needs `framework: {framework}` and `strategy: {strategy}` in the job spec")
         environment = replace(environment, strategy=strategy)
     adapter = adapter_of(framework or environment.framework, environment.strategy)
@@ -198,7 +202,7 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
     else:
         _started = Run(environment, adapter.join(environment))
     _started._session.install_handlers()
-    if counting := sys.modules.get(COUNTING):
+    if not mismatch and (counting := sys.modules.get(COUNTING)):
         counting.stop_counting()
     os.register_at_fork(after_in_child=_forget_in_child)
     return _started

@@ -16,6 +16,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from keepstep.cli.main import SERVER_COMMANDS
+from keepstep.frameworks.site.sitecustomize import PATH_LINE
 from keepstep.frameworks.versions import TESTED, untested_libraries
 
 pytestmark = pytest.mark.slow
@@ -70,7 +71,8 @@ def python(path: list[Path], *arguments: str, code: int = 0) -> str:
 
 def test_each_wheel_has_its_packages(wheels: Path) -> None:
     names = [{path.name for path in (wheels / one).iterdir() if path.suffix != ".dist-info"} for one in ("keepstep", "keepstep_server")]
-    assert names == [{"keepstep"}, {"api", "orchestrator", "workers"}]
+    assert names == [{"keepstep", "keepstep-hooks.pth"}, {"api", "orchestrator", "workers"}]
+    assert (wheels / "keepstep/keepstep-hooks.pth").read_text() == PATH_LINE
     assert (wheels / "keepstep/keepstep/py.typed").exists()
 
 

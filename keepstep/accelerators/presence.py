@@ -19,6 +19,7 @@ from typing import NamedTuple
 from keepstep.accelerators.error_texts import NODE_LACKS_GPUS, Fault
 from keepstep.accelerators.faults import find_fault
 from keepstep.accelerators.vendors import VENDORS, VISIBILITY, Vendor
+from keepstep.frameworks.registry import BASES, base_of
 
 GIVEN = "KEEPSTEP_GPUS"
 DRIVER_S = 60.0  # without persistence mode, a healthy driver needs seconds for each GPU
@@ -67,12 +68,18 @@ def require_gpus(framework: str, seen: int, reason: Callable[[], str] = str, sha
     sees = f"{framework} sees {seen} GPUs, but resources.gpus_per_node is {given.gpus}"
     if problem := node_problem():
         raise GpusMissing(f"{problem}. {sees}")
-    if seen:  # the framework leaves some out
+    if seen or not _trains_with(framework):  # it leaves some out, or only loads data for another framework
         return
     remedy = _UNSUITED.format(framework=framework) if _ask_drivers() else _NO_DRIVER
     if chosen:
         remedy = f"Check {', '.join(chosen)}, which your job changes from {given.visible} to {chosen}"
     raise GpusMissing(f"{sees}. {remedy}\n{reason()}".strip())
+
+
+def _trains_with(title: str) -> bool:
+    """Return whether the job names this framework, or the script has started its run with it."""
+    name, row = next((name, row) for name, row in BASES.items() if row.title == title)
+    return base_of(os.environ.get("KEEPSTEP_FRAMEWORK") or name) == name or str(row.adapter).partition(":")[0] in sys.modules
 
 
 def node_problem() -> str:

@@ -22,6 +22,7 @@ from keepstep.client.default_folder import needs_folder, refuse_written_secrets
 from keepstep.client.duplicate_keys import TWICE, Pairs, doubled
 from keepstep.client.errors import BadInput
 from keepstep.client.field_paths import ENTRIES, GOAL_REQUIRED, lacks_goal, split_field_name
+from keepstep.client.guesses import guess_fields
 from keepstep.client.json_limits import has_more_entries
 from keepstep.client.packing import within_limits
 from keepstep.client.upload_survey import Survey, survey
@@ -56,6 +57,7 @@ class JobFile:
     spec: dict[str, Any]
     upload: Survey | None
     skips_folder: bool = False  # the file names no code, and the default of ``working_dir`` uploads none
+    guessed: dict[str, str] | None = None  # the fields of ``spec`` that come from the script's imports
 
 
 def read(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | None = None) -> JobFile:
@@ -82,7 +84,9 @@ def read(source: Mapping[str, Any] | Path | str, changes: Mapping[str, Any] | No
         raise BadInput("working_dir: give either working_dir or bundle, not both")
     if wrong := [*_fill(spec, "env"), *_fill(spec, "secrets"), *_local_settings(spec)]:
         raise BadInput(*wrong)
-    return JobFile(spec, None if folder is None else look(folder, base), skips_folder)
+    upload = None if folder is None else look(folder, base)
+    guessed = guess_fields(spec, None if folder is None else base / Path(folder).expanduser())
+    return JobFile(spec | guessed, upload, skips_folder, guessed)
 
 
 def changed(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
@@ -137,7 +141,7 @@ def _local_settings(spec: dict[str, Any]) -> list[str]:
         return []
     try:
         words = shlex.split(command) if isinstance(command := spec["command"], str) else [*map(str, command)]
-        launch = parse_launch(spec["framework"], words)
+        launch = parse_launch(spec.get("framework") or "pytorch", words)
     except (ValueError, LookupError, TypeError):  # the server explains a bad spec
         return []
     return [f"command: {DEFAULT_CONFIG.format(file)}"] if launch and launch.reads_default_config() else []

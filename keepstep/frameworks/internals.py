@@ -14,11 +14,6 @@ from keepstep.snapshot.tree import StateError
 
 # By library, then by the class that has them. A name may be a dotted path.
 INTERNALS: dict[str, dict[str, str]] = {
-    "accelerate": {
-        "launch": """launch_command launch_command_parser default_config_file simple_launcher multi_gpu_launcher deepspeed_launcher
-            tpu_launcher tpu_pod_launcher sagemaker_launcher prepare_simple_launcher_cmd_env prepare_multi_gpu_env
-            prepare_deepspeed_cmd_env""",
-    },
     "torchdata": {
         "module": "try_to_deserialize",
     },

@@ -30,6 +30,7 @@ class Strategy:
     name: str | None
     one_process: bool = False  # a single process drives all devices of a single node
     rank_per_gpu: bool = False  # a rank drives one GPU; otherwise the ranks of a node divide its GPUs
+    always_distributed: bool = False  # even a single rank gets torchrun's variables
     caveat: str = ""  # shown when a job is submitted or planned
     # If set, each rank gets a port of its own in every generation. Takes "host:port" of all ranks, a rank, and the roles of all ranks if
     # they have any. Returns the rank's variables.
@@ -49,7 +50,7 @@ class FrameworkSpec:
     extra: str | None = None  # keepstep[extra] installs it
     preload: tuple[str, ...] = ()  # modules that the launcher imports before it forks ranks
     after_fork: str | None = None  # "module:function" that renews, for each job, what the import in a warm launcher has fixed
-    rendezvous_store: bool = False  # torch's store listens before the ranks start, and a rank gets torchrun's variables even if alone
+    rendezvous_store: bool = False  # torch's store listens before the ranks start
     environment: Mapping[str, str] = field(default_factory=dict)  # defaults for the ranks of every job: plain ones may use it too
     reserved: tuple[str, ...] = ()  # variables that jobs must not set
     # Top-level modules, each with the prefixes of variables that it reads only while it is imported. A script that sets one before its own
@@ -84,7 +85,7 @@ def jax_variables(peers: Sequence[str], rank: int, roles: Sequence[str]) -> dict
 
 BASES = {
     "pytorch": FrameworkSpec(
-        strategies=(Strategy("ddp", rank_per_gpu=True),),
+        strategies=(Strategy("ddp", rank_per_gpu=True, always_distributed=True), Strategy("auto", rank_per_gpu=True)),
         title="PyTorch",
         adapter="keepstep.frameworks.pytorch.adapter:Torch",
         module="torch",
@@ -98,6 +99,7 @@ BASES = {
             "torch.utils.data",
             "keepstep.frameworks.pytorch.adapter",
             "keepstep.frameworks.pytorch.group",
+            "keepstep.frameworks.launch_tools",
             "keepstep.run",
         ),
         after_fork="keepstep.frameworks.pytorch.adapter:after_fork",

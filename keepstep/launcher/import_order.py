@@ -15,6 +15,7 @@ from typing import Any
 
 from keepstep.launcher.cold_start import READ_AT_IMPORT, READ_LATER
 from keepstep.launcher.side_effects import ARGV
+from keepstep.patches.python import IMPORT_ORDER
 from keepstep.rank.claim import has_joined
 
 # The imports of scikit-learn and threadpoolctl set these two. They work around crashes, and change no result.
@@ -46,8 +47,8 @@ class ImportWatch:
             members, level = args[2:] if len(args) == 4 else ((), 0)
             if not level:
                 self._reach({name, name.partition(".")[0], *(f"{name}.{member}" for member in members or ())})
-            if not (self._awaited or self._frameworks) and getattr(owner, attribute) is watched:
-                setattr(owner, attribute, original)
+            if not (self._awaited or self._frameworks):
+                undo.close()
             try:
                 return original(name, *args, **keywords)
             except BaseException as error:
@@ -56,7 +57,7 @@ class ImportWatch:
 
         # Warnings, logging and torch.compile skip frames with such a name.
         watched.__code__ = watched.__code__.replace(co_filename="<frozen importlib._bootstrap, watched by KeepStep>")
-        setattr(owner, attribute, wraps(original)(watched))
+        undo = IMPORT_ORDER.replace(owner, **{attribute: wraps(original)(watched)})
 
     def _reach(self, names: set[str]) -> None:
         if not (reached := (libraries := names & self._awaited.keys()) or names & self._frameworks):

@@ -17,6 +17,7 @@ from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.launcher.side_effects import in_fork
 from keepstep.launcher.started_device import started_device
 from keepstep.launcher.translation import ACCELERATE, DEFAULT_CONFIG, BadCommand, Launch, parse_launch
+from keepstep.patches.launch_tools import ACCELERATE_SETTINGS
 from keepstep.protocol.messages import LauncherConfig
 
 _OURS = ("MASTER_", "KMP_", "OMP_NUM_THREADS", *NO_GPUS)  # KeepStep places the ranks
@@ -59,10 +60,8 @@ def _ask(launch: Launch, config: LauncherConfig) -> dict[str, str] | str:
 
 
 def _variables(launch: Launch, config: LauncherConfig) -> dict[str, str]:
-    from keepstep.frameworks.internals import require
-
     tool: Any = import_module("accelerate.commands.launch")
-    require("accelerate", launch=tool)
+    ACCELERATE_SETTINGS.check(launch=tool)
     args, found, before = tool.launch_command_parser().parse_args(launch.words), {}, dict(os.environ)
     if args.training_script != launch.script[0]:
         raise BadCommand(f"KeepStep cannot tell the options of {ACCELERATE} from the script; move them into a config file")
@@ -72,10 +71,13 @@ def _variables(launch: Launch, config: LauncherConfig) -> dict[str, str]:
         args.num_machines = config.nodes
         args.num_processes = args.num_processes or config.nodes * (config.gpus_per_node or config.processes_per_node)
     args.main_process_ip, args.main_process_port, args.machine_rank = "127.0.0.1", 0, 0  # it would test the port
-    tool.simple_launcher = lambda args: found.update(tool.prepare_simple_launcher_cmd_env(args)[1])
-    tool.multi_gpu_launcher = lambda args: found.update(tool.prepare_multi_gpu_env(args))
-    tool.deepspeed_launcher = lambda args: found.update(tool.prepare_deepspeed_cmd_env(args)[1])
-    tool.tpu_launcher = tool.tpu_pod_launcher = tool.sagemaker_launcher = lambda *_: None
+    ACCELERATE_SETTINGS.replace(
+        tool,
+        simple_launcher=lambda args: found.update(tool.prepare_simple_launcher_cmd_env(args)[1]),
+        multi_gpu_launcher=lambda args: found.update(tool.prepare_multi_gpu_env(args)),
+        deepspeed_launcher=lambda args: found.update(tool.prepare_deepspeed_cmd_env(args)[1]),
+        **dict.fromkeys(("tpu_launcher", "tpu_pod_launcher", "sagemaker_launcher"), lambda *_: None),
+    )
     tool.launch_command(args)
     if not found:
         raise BadCommand(f"{ACCELERATE} asks for TPUs or SageMaker, but KeepStep runs ranks on its own nodes; remove that setting")

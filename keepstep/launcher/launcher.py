@@ -33,6 +33,7 @@ from keepstep.launcher.standby import prefault, wait_for_order
 from keepstep.launcher.started_device import started_device
 from keepstep.launcher.termination import Termination
 from keepstep.launcher.translation import rank_command
+from keepstep.patches.python import RUN_MODULE
 from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
@@ -390,11 +391,14 @@ def _warm_up(launcher: Launcher, config: LauncherConfig, config_file: Path, care
 
 def _prepare(config: LauncherConfig, careful: bool) -> Ready:
     """Load all that the ranks can share. Raises UnsafeImport, unless ``careful``."""
-    if problem := preload(config.framework):
+    problem = preload(config.framework)
+    if problem and FRAMEWORKS[config.framework].module not in sys.modules:  # else only a script that needs our adapter will miss it
         return Ready(problem)
     if problem := apply_launch(config):
         return Ready(problem, bad_command=True)
     program, cold = parse_python(rank_command(config.framework, config.command)), unsafe_preload(config.framework)
+    if program is not None and program.kind == "module":
+        RUN_MODULE.check(runpy=importlib.import_module("runpy"))
     if program is None or (cold := cold or cold_start_reason(program, sys.modules, os.environ) or missed_secret(config.secrets)):
         return Ready(None, cold)
     implied = [*FRAMEWORKS[config.framework].libraries, *["deepspeed"] * ("ACCELERATE_USE_DEEPSPEED" in os.environ)]

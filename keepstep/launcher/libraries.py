@@ -30,8 +30,11 @@ KNOWN = {
     "jax": {"datasets", "flax", "optax"},
 }
 NEVER = {"keepstep", "numpy", "ray", "tf_keras", *SERVER_PACKAGES, *(name for row in BASES.values() for name in row.read_at_import)}
-# Modules of torch that a library imports only when it is used. DeepSpeed's optimizers call torch.compile, which imports for seconds.
-USED_LATER = {"deepspeed": ("torch._inductor.compile_fx", "torch._dynamo.repro.after_dynamo")}
+# Modules that a library imports only when it is used. DeepSpeed's optimizers call torch.compile, which imports for seconds.
+USED_LATER = {
+    "transformers.trainer": ("deepspeed", "keepstep.transformers"),
+    "deepspeed": ("torch._inductor.compile_fx", "torch._dynamo.repro.after_dynamo"),
+}
 PATCH_LATER_IMPORTS = {"unsloth", "comet_ml", "gevent", "eventlet"}
 LARGE_FILES = 50  # a smaller package imports too fast to be worth a risk
 # Scripts often set these first, and libraries hardly read them at import.

@@ -10,9 +10,12 @@ import pickle
 import random
 import signal
 import sys
+import tempfile
 from collections.abc import Callable, Iterator, KeysView
 from types import MethodType
 from typing import Any, TypeVar
+
+from keepstep.patches.python import VARIABLE_READS
 
 T = TypeVar("T")
 FORK_LIMIT_S = 300
@@ -62,12 +65,12 @@ def recording_reads() -> Iterator[dict[str, set[str]]]:
                 read[ARGV] = set()
             return super().__getitem__(index)
 
-    kind.__getitem__, kind.keys, sys.argv = recording, keys, Arguments(sys.argv)
+    VARIABLE_READS.replace(sys, argv=Arguments(sys.argv))
     try:
-        yield read
+        with VARIABLE_READS.replace(kind, __getitem__=recording, keys=keys):
+            yield read
     finally:
-        kind.__getitem__, sys.argv = original, list(sys.argv)
-        del kind.keys  # it inherits one
+        sys.argv = list(sys.argv)  # with the import's changes
 
 
 def process_state() -> dict[str, object]:
@@ -86,8 +89,8 @@ def process_state() -> dict[str, object]:
 
 
 def _count_generators(*kinds: type) -> int:
-    """Leave out those that a fork seeds again: of ``tempfile``, or with a bound ``seed``, as ``os.register_at_fork`` holds it."""
+    """Leave out those that a fork seeds again: they have a bound ``seed``, as ``os.register_at_fork`` holds it."""
+    tempfile.mktemp(dir="/")  # its generator is safe in forks, so it must not look new after an import
     objects = gc.get_objects()
-    renewed = {id(vars(each).get("_rng")) for each in objects if type(each).__name__ == "_RandomNameSequence"}
-    renewed |= {id(each.__self__) for each in objects if type(each) is MethodType and each.__func__ is random.Random.seed}
+    renewed = {id(each.__self__) for each in objects if type(each) is MethodType and each.__func__ is random.Random.seed}
     return sum(type(each) in kinds and id(each) not in renewed for each in objects)

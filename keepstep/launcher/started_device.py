@@ -15,15 +15,17 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.accelerators.vendors import VENDORS, Vendor
+from keepstep.patches.patch import Patch
+from keepstep.patches.python import JAX_STARTED, TENSORFLOW_STARTED, TORCH_STARTED
 
 
 def started_device(vendors: Iterable[Vendor] = VENDORS) -> str | None:
     """Return what has started, as part of a sentence, such as "the GPU driver"; None if forks can use devices."""
     if any(_holds(vendor.runtime_file) if vendor.runtime_file else _driver_answers(vendor) for vendor in vendors):
         return "the GPU driver"
-    for name, (what, has_started) in _FRAMEWORKS.items():
+    for name, (what, patch, has_started) in _FRAMEWORKS.items():
         with contextlib.suppress(AttributeError):  # a job's runtime may have any version of its framework
-            if name in sys.modules and has_started(sys.modules[name]):
+            if name in sys.modules and patch.attempt(has_started, sys.modules[name]):
                 return what
     return None
 
@@ -53,8 +55,12 @@ def _torch_has_started(torch: Any) -> bool:
 
 
 # By the module that has the state. JAX and TensorFlow count on CPUs too: a fork lacks their threads, and cannot join a group anymore.
-_FRAMEWORKS: dict[str, tuple[str, Callable[[Any], bool]]] = {
-    "torch": ("PyTorch's accelerator", _torch_has_started),
-    "jax._src.xla_bridge": ("JAX's devices", lambda bridge: bridge.backends_are_initialized()),
-    "tensorflow.python.eager.context": ("TensorFlow's devices", lambda module: (found := module.context_safe()) and found._initialized),
+_FRAMEWORKS: dict[str, tuple[str, Patch, Callable[[Any], bool]]] = {
+    "torch": ("PyTorch's accelerator", TORCH_STARTED, _torch_has_started),
+    "jax._src.xla_bridge": ("JAX's devices", JAX_STARTED, lambda bridge: bridge.backends_are_initialized()),
+    "tensorflow.python.eager.context": (
+        "TensorFlow's devices",
+        TENSORFLOW_STARTED,
+        lambda module: (found := module.context_safe()) and found._initialized,
+    ),
 }

@@ -49,7 +49,7 @@ TOOLS = {
         "",
         """m module no_python q quiet debug cpu multi_gpu same_network enable_cpu_affinity use_deepspeed use_fsdp use_megatron_lm
         use_parallelism_config dynamo_use_fullgraph dynamo_use_dynamic dynamo_use_regional_compilation fp8_use_autocast_during_eval
-        downcast_bf16 tpu tpu_cluster no_tpu_cluster tpu_use_sudo""",
+        downcast_bf16 tpu tpu_cluster no_tpu_cluster tpu_use_sudo ipex use_xpu use_tp""",
         None,
     ),
 }
@@ -67,7 +67,7 @@ class Launch:
     options: dict[str, str]
     script: list[str]
 
-    def command(self, local_rank: int = 0) -> list[str]:
+    def command(self, local_rank: int | str = 0) -> list[str]:
         python = [] if "no_python" in self.options else ["python", "-m"] if self.options.keys() & {"m", "module"} else ["python"]
         added = [f"--local_rank={local_rank}"] if self.tool == "deepspeed" and "no_local_rank" not in self.options else []
         return [*python, self.script[0], *added, *self.script[1:]]

@@ -115,6 +115,9 @@ class NodeFiles:
     def claim(self, rank: int) -> Path:
         return self.shm / f"claim-{rank}"
 
+    def launch(self, rank: int) -> Path:
+        return self.shm / f"launch-{rank}.json"
+
     def stages(self, rank: int) -> Path:
         return self.shm / f"stages-{rank}.json"
 

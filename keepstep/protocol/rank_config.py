@@ -128,6 +128,8 @@ class _Variable(NamedTuple):
 
 BACKGROUND_VARIABLE, BACKGROUND_MB = "KEEPSTEP_BACKGROUND_MB", 32
 STOP_VARIABLE, ARRAY_VARIABLE = "KEEPSTEP_STOP_AT", "KEEPSTEP_ARRAY_INDEX"
+TORCHRUN_VARIABLE = "KEEPSTEP_TORCHRUN"  # torchrun's variables for this rank as JSON, for a launch tool inside the job's command
+LAUNCH_VARIABLE = "KEEPSTEP_LAUNCH"  # tells the runs of such tools apart
 _WHOLE = "a whole number, 0 or more"
 _VARIABLES = {  # by field of RankConfig
     "framework": _Variable("KEEPSTEP_FRAMEWORK"),

@@ -1,7 +1,7 @@
-"""Refuses a second launcher inside a job, because all of its processes would train as the same rank.
+"""Makes sure that only one process at a time saves and restores a rank's state.
 
-torchrun, ``accelerate launch``, ``mp.spawn`` and Lightning with several devices start their own processes, and each one inherits the rank
-number that KeepStep set. A single process is fine: the job's command may be a shell script that starts Python.
+``mp.spawn``, Lightning with several devices, and a torchrun with another size than the job's start their own processes. Each one inherits
+the rank number that KeepStep set, so they train without snapshots. A single process is fine: the job's command may be a shell script.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ import re
 import sys
 from collections.abc import Mapping
 from pathlib import Path
+from typing import NoReturn
 
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
@@ -24,28 +26,45 @@ from keepstep.snapshot.writer import RankPosition
 
 
 class NestedLauncher(Exception):
-    """Another launcher started this process inside a rank. The message shows the job spec to use instead."""
+    """The processes that a rank has started cannot run as they are. The message says what to change."""
 
 
+_SECOND_PROCESS = (  # an incident shows 300 characters
+    "this is the second process for rank {}, but a rank has only one saved state. Run one training at a time, "
+    "or one per rank with resources.processes_per_node. To train without snapshots, set KEEPSTEP_CALLBACKS=0 and remove KeepStep's calls"
+)
 _held: int | None = None  # lock file of this process's claim
+_holder: int | None = None  # pid; a fork inherits the file, but not the lock
 
 
-def claim(environment: RankConfig, env: Mapping[str, str] = os.environ) -> None:
-    """Claim the rank for this process. Raises NestedLauncher.
-
-    It also reports the error to the agent, because the launcher in between may hide it or wait for its other processes.
-    """
+def claim(environment: RankConfig) -> ProtectionReport | None:
+    """Claim the rank for this process, or return why it is not that rank. Raises NestedLauncher if another process has a claim."""
     if environment.shm is None:
-        return
-    message = rank_mismatch(environment.place, env, _process_group())
-    if message is None and not _lock(environment.shm, environment.place):
-        message = _message(f"this is the second process for rank {environment.place.rank}", environment.place, "N", env)
-    if message is None:
-        return
+        return None
+    mismatch = rank_mismatch(environment.place, os.environ, _process_group())
+    if not _lock(environment.shm, environment.place, is_shared=mismatch is not None):
+        refuse_launcher(environment, _SECOND_PROCESS.format(environment.place.rank))
+    return mismatch
+
+
+def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
+    """Return why a trainer in this process must not claim the rank. None if it may."""
+    if environment.shm is None:
+        return None
+    if mismatch := rank_mismatch(environment.place, os.environ, _process_group()):
+        return mismatch
+    if multiprocessing.parent_process() is not None and _holder != os.getpid():  # after a restart, another worker could get its state
+        return ProtectionReport(ProtectionLevel.NONE, "This training runs in a worker of multiprocessing", "Train in the main process")
+    return None
+
+
+def refuse_launcher(environment: RankConfig, message: str) -> NoReturn:
+    """Raise NestedLauncher. Also report it to the agent, because the programs in between may hide it or wait for their other processes."""
+    assert environment.shm is not None
     with contextlib.suppress(OSError, ValueError):
         board = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
         if board.read().failed_at is None:
-            report = ErrorReport(NestedLauncher.__name__, message, message, f"keepstep.start() in {os.path.basename(sys.argv[0])}")
+            report = ErrorReport(NestedLauncher.__name__, message, message, os.path.basename(sys.argv[0]))
             write_error(NodeFiles(environment.shm).error(environment.place.rank), report)
             board.failed()
     raise NestedLauncher(message)
@@ -57,8 +76,8 @@ def has_joined() -> bool:
     return _held is not None or _process_group() is not None or bool(jax_has)
 
 
-def rank_mismatch(place: RankPosition, env: Mapping[str, str], group: tuple[int, int] | None) -> str | None:
-    """Return an error message if this process believes to have another rank than KeepStep gave it, else None.
+def rank_mismatch(place: RankPosition, env: Mapping[str, str], group: tuple[int, int] | None) -> ProtectionReport | None:
+    """Return a report if this process believes to have another rank than KeepStep gave it, else None.
 
     ``group`` is the (rank, world size) of a process group that the script has already joined. LOCAL_RANK alone proves nothing, because a
     script may set it itself.
@@ -69,33 +88,11 @@ def rank_mismatch(place: RankPosition, env: Mapping[str, str], group: tuple[int,
         return None
     if per_node == place.local_world_size:
         per_node = max(1, world_size * place.local_world_size // place.world_size)
-    if group is None and "RANK" not in env:  # Lightning sets only LOCAL_RANK
-        rank = _number(env, "LOCAL_RANK", rank)
-    return _message(f"this process is rank {rank} of {world_size}", place, str(per_node), env)
-
-
-def _message(who: str, place: RankPosition, per_node: str, env: Mapping[str, str]) -> str:
-    """Return one line of at most 300 characters, the most that an incident shows."""
-    launcher = _launcher(env)
-    script = os.path.relpath(sys.argv[0]) if os.path.isabs(sys.argv[0]) else sys.argv[0]
-    remedy = f"use `command: [python, {script[-60:]}{', ...' if sys.argv[1:] else ''}]`"
-    if launcher == "multiprocessing":
-        remedy = "call your training function directly"
     ranks = "1 rank" if place.world_size == 1 else f"{place.world_size} ranks"
-    return (
-        f"{who}, started by {launcher} inside a job with {ranks}. "
-        f"KeepStep starts the ranks itself: {remedy} and `resources: {{processes_per_node: {per_node}}}`"
-    )
-
-
-def _launcher(env: Mapping[str, str]) -> str:
+    remedy = f"Set resources.processes_per_node to {per_node}"
     if multiprocessing.parent_process() is not None:
-        return "multiprocessing"
-    if any(name.startswith("ACCELERATE_") for name in env):
-        return "accelerate launch"
-    if env.get("TORCHELASTIC_RUN_ID", env.get("KEEPSTEP_JOB_ID")) != env.get("KEEPSTEP_JOB_ID"):
-        return "torchrun"
-    return "another launcher"
+        remedy += ", and call your training function directly"
+    return ProtectionReport(ProtectionLevel.NONE, f"The job has {ranks}, but its command starts its own group of {world_size}", remedy)
 
 
 def _process_group() -> tuple[int, int] | None:
@@ -110,13 +107,14 @@ def _number(env: Mapping[str, str], name: str, default: int) -> int:
     return int(text) if re.fullmatch(r"\d+", text) else default
 
 
-def _lock(shm: Path, place: RankPosition) -> bool:
+def _lock(shm: Path, place: RankPosition, is_shared: bool) -> bool:
     """Return False if another running process has claimed this rank of this generation. The lock ends with the process."""
-    global _held
+    global _held, _holder
     _held = os.open(NodeFiles(shm).claim(place.rank), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
-        fcntl.lockf(_held, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, place.generation)
+        fcntl.lockf(_held, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB, 1, place.generation)
     except BlockingIOError:
         os.close(_held)
         return False
+    _holder = os.getpid()
     return True

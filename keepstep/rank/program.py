@@ -6,7 +6,11 @@ what every interpreter has loaded anyway, so that the script's own modules take 
 
 import os
 import sys
-from _collections_abc import Callable
+from importlib import machinery  # sitecustomize has loaded it
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 SWITCHES = "bBdEIOPqRsSuv"  # interpreter options without a value; they can be combined
 KINDS = {"": "script", "m": "module", "c": "code"}
@@ -94,19 +98,20 @@ def _holds_modules(path: str) -> bool:
 
 
 def _run_file(path: str, space: dict[str, object]) -> None:
-    loaders = sys.modules["_frozen_importlib_external"]
+    loader: machinery.SourcelessFileLoader | machinery.SourceFileLoader
     if path.endswith(".pyc"):
-        loader = loaders.SourcelessFileLoader("__main__", path)
+        loader = machinery.SourcelessFileLoader("__main__", path)
         code = loader.get_code("__main__")
+        assert code is not None
     else:
-        loader = loaders.SourceFileLoader("__main__", path)
+        loader = machinery.SourceFileLoader("__main__", path)
         with open(path, "rb") as file:
             code = compile(file.read(), path, "exec", dont_inherit=True)
     space.update(__file__=path, __cached__=None, __loader__=loader)
     exec(code, space)
 
 
-def run(program: Program, report_error: Callable[[BaseException], None]) -> int:
+def run(program: Program, report_error: "Callable[[BaseException], None]") -> int:
     """Run the program and return the exit code that Python would give. ``report_error`` is called with the exception that ended it."""
     rank = os.getpid()
     sys.meta_path.insert(0, ProjectPackages)  # type: ignore[arg-type]
@@ -138,7 +143,7 @@ class ProjectPackages:
             return None
         ours = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
         folders = [folder for folder in sys.path if os.path.realpath(folder) != ours]
-        return sys.modules["_frozen_importlib_external"].PathFinder.find_spec(name, folders)
+        return machinery.PathFinder.find_spec(name, folders)
 
 
 def _exit_code(stop: SystemExit) -> int:

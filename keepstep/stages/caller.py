@@ -14,12 +14,13 @@ from pathlib import Path, PurePath
 from types import FrameType
 from typing import Any
 
+from keepstep.protocol.rank_config import LAUNCH_VARIABLE
 from keepstep.rank.loops import surroundings
 from keepstep.rank.user_code import locals_of, user_frames
 from keepstep.stages.keys import StageKey, stable_words
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
-_SET_BY_SHELLS = frozenset({"_", "SHLVL", "PWD", "OLDPWD"})
+_SET_BY_SHELLS = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "TORCHELASTIC_RUN_ID", LAUNCH_VARIABLE})  # or by launch tools
 _SETTING = re.compile(r"^--|=|^[-+.\de]*\d$")
 _DEPTH, _ITEMS = 3, 32  # of a loop's value, which may be a dataset
 
@@ -49,7 +50,7 @@ def find_caller() -> Caller:
     job = os.environ.get("KEEPSTEP_JOB_ID", "")
     if name := os.environ.get(NAME_VARIABLE, ""):
         return Caller(StageKey(job, _hash(name), program=_hash(name), shell="named"), name, frozenset(loops))
-    argv = [word for word in sys.orig_argv[1:] if not word.startswith("--local_rank=")]  # all ranks need the same key
+    argv = [word for word in sys.orig_argv[1:] if not word.startswith(("--local_rank=", "--local-rank="))]  # all ranks need the same key
     shell, variables = _shell()
     key = StageKey(
         job,
@@ -89,6 +90,8 @@ def _shell() -> tuple[str, list[str]]:
         if (rank := os.getsid(0)) != os.getpid():
             is_fork = os.path.samefile(f"/proc/{rank}/exe", "/proc/self/exe")  # of the launcher, whose variables /proc would show
             added = set() if is_fork else set(_read("self", "environ")) - set(_read(rank, "environ"))
+            if LAUNCH_VARIABLE in os.environ and (tmp := os.environ.get("TMPDIR")):  # the tool's imports name caches on this node
+                added = {entry for entry in added if tmp not in entry}
             return _hash(_read(rank, "cmdline")), sorted(entry for entry in added if entry.partition("=")[0] not in _SET_BY_SHELLS)
     return "", []
 

@@ -59,11 +59,16 @@ class JobSpec(Section):
         description="1 to 200 visible characters; no '/', no space at either end, not in the form of a job id. Jobs can share a name."
         " Default: the name of the script, module or program in `command`.",
     )  # fmt: skip
-    framework: Framework = Field(description=f"{one_of(FRAMEWORKS)}. The last two are pytorch, and KeepStep adds its callback.")
+    framework: Framework = Field(
+        default="plain",
+        description=f"{one_of(FRAMEWORKS)}. The last two are pytorch. KeepStep preloads it and sets its cluster variables."
+        " Trainers get their callback with every value. If you leave it out, the CLI chooses the one that the script imports.",
+    )
     strategy: Strategy | None = Field(
         default=None,
         validate_default=True,
-        description=f"How ranks work together. Default: the framework's first that suits the number of nodes. {BY_FRAMEWORK}.",
+        description=f"How ranks work together. Default: the framework's first that suits the number of nodes. {BY_FRAMEWORK}."
+        " auto is ddp, except that a job with one rank gets none of torchrun's variables.",
     )
     command: Command = Field(
         description="Program and arguments: a list of 1 to 1000 strings or numbers, the first not empty, no NUL, 128 KiB in all; passed on"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -11,7 +12,7 @@ from keepstep.accelerators.presence import given_variable
 from keepstep.accelerators.vendors import NUMBERING
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.protocol.protection import ProtectionLevel
-from keepstep.protocol.rank_config import RankConfig, RestoreFrom
+from keepstep.protocol.rank_config import TORCHRUN_VARIABLE, RankConfig, RestoreFrom
 from keepstep.protocol.report import Source
 from keepstep.rank.roles import serves
 from keepstep.snapshot.writer import RankPosition
@@ -28,7 +29,7 @@ _REMOVED_PREFIXES = ("RAY_", "PYTHONBREAKPOINT", "OMP_NUM_THREADS", "KEEPSTEP_")
 # With these, a process could write a rank's snapshots and status, or take its place in the group.
 _RANK_ONLY = frozenset({
     "KEEPSTEP_SHM", "KEEPSTEP_RESTORE", "KEEPSTEP_STORE_SECRET", "KEEPSTEP_NEIGHBOR", "KEEPSTEP_TRIAL", "KEEPSTEP_ROLE", "MASTER_ADDR",
-    "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE", *(name for row in FRAMEWORKS.values() for name in row.reserved),
+    "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE", TORCHRUN_VARIABLE, *(name for row in FRAMEWORKS.values() for name in row.reserved),
 })  # fmt: skip
 
 
@@ -92,9 +93,11 @@ def rank_environment(
     # GPUs tune their kernels together, and may deadlock if only some nodes find a function in the cache.
     if local_path(spec.storage_url) or not spec.resources.gpus_per_node or spec.resources.nodes == 1:
         env["KEEPSTEP_CACHE_DIR"] = os.path.join(os.path.dirname(saved), "cache")
-    if FRAMEWORKS[spec.framework].rendezvous_store or spec.world_size > 1:
-        env |= {name: env[f"KEEPSTEP_{name}"] for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK")}
-        env |= _torchrun(spec, position, rank, order)
+    torchrun = {name: env[f"KEEPSTEP_{name}"] for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK")}
+    torchrun |= _torchrun(spec, position, rank, order)
+    env[TORCHRUN_VARIABLE] = json.dumps(torchrun)
+    if strategy_of(spec.framework, spec.strategy).always_distributed or spec.world_size > 1 or spec.resources.nodes > len(spec.nodes):
+        env |= torchrun | _accelerate(spec)
     if peer_variables := strategy_of(spec.framework, spec.strategy).peer_variables:
         env |= peer_variables(order.peers, rank, spec.roles)
     return env
@@ -164,7 +167,12 @@ def _torchrun(spec: GroupSpec, position: int, rank: int, order: LaunchOrder) -> 
     }
     if order.agent_store:  # without such a store, this variable makes ranks wait forever
         env["TORCHELASTIC_USE_AGENT_STORE"] = "True"
-    if not spec.resources.gpus_per_node:  # else accelerate and the Trainer ignore the other ranks, and each trains alone
-        default = "false" if spec.env.get("DS_ACCELERATOR") == "cpu" else "true"  # "true" turns DeepSpeed off
-        env["ACCELERATE_USE_CPU"] = spec.env.get("ACCELERATE_USE_CPU", default)
     return env
+
+
+def _accelerate(spec: GroupSpec) -> dict[str, str]:
+    """Without GPUs, accelerate and the Trainer need a variable, or else each rank trains alone."""
+    if spec.resources.gpus_per_node:
+        return {}
+    default = "false" if spec.env.get("DS_ACCELERATOR") == "cpu" else "true"  # "true" turns DeepSpeed off
+    return {"ACCELERATE_USE_CPU": spec.env.get("ACCELERATE_USE_CPU", default)}

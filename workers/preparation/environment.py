@@ -23,6 +23,7 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 import keepstep
+from keepstep.frameworks.site.sitecustomize import PATH_LINE
 from workers.checkpoint.storage import open_folder, read_small
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import bundle, lock
@@ -128,6 +129,7 @@ def _build(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock,
     uv.run("venv", "--quiet", "--no-project", "--python", interpreter.path, venv, cwd=folder, what="runtime: cannot create the environment")
     site = venv / f"lib/python{interpreter.minor}/site-packages"
     (site / "keepstep").symlink_to(KEEPSTEP)
+    (site / "keepstep-hooks.pth").write_text(PATH_LINE)
     if runtime.inherits:
         (site / "inherited.pth").write_text(interpreter.path_file)
     env = _variables(preparation, venv, runtime, interpreter)

@@ -93,12 +93,12 @@ def with_others(read: JobFile, array: str | None, after: list[str] | None) -> Jo
     return replace(read, spec=spec)
 
 
-def send(read: JobFile, detach: bool, wait_for: bool, as_json: bool, state_dir: Path | None, guessed: dict[str, str] | None = None) -> None:
-    """Submit a job, and continue as the options of `submit` say. ``guessed``: fields that the command has filled in."""
+def send(read: JobFile, detach: bool, wait_for: bool, as_json: bool, state_dir: Path | None) -> None:
+    """Submit a job, and continue as the options of `submit` say."""
     client = connect(state_dir)
     upload = _upload(read.upload, as_json)
     made = client.submit(read)
-    _show_choices(made, as_json, guessed)
+    _show_choices(made, as_json, read.guessed)
     _advise(read)
     _print_and_follow(client, made, upload, detach, wait_for, as_json)
 
@@ -173,11 +173,8 @@ def _advise(read: JobFile) -> None:
         show.remark("command: has shell syntax, so bash runs it, and each restart repeats the script's imports. A plain command is faster")
     if names := exposed(spec.get("env", {})):
         show.remark(f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and masked in logs")
-    if find_tool(command) and base_of(spec["framework"]) != "pytorch":
-        show.remark(
-            "command: starts its own ranks, so KeepStep sees them as one and cannot connect nodes. "
-            "Use `framework: pytorch`, and set `resources.processes_per_node`"
-        )
+    if find_tool(command) and base_of(spec.get("framework", "plain")) != "pytorch":
+        show.remark("command: starts its own ranks. With `framework: pytorch`, KeepStep takes their number from it and restarts faster")
     if read.skips_folder:
         show.remark("the job gets no files, because its command names none in its folder. To upload that, add `working_dir: .`")
     if len(command) == 1 and len(words := command[0].split()) > 1:
@@ -227,7 +224,7 @@ def plan(
     """Check a job spec without submitting it. Shows where the job would run now, or why it would wait."""
     read = _read(choose_file(file, file_option), settings)
     answer = connect(state_dir).plan(read)
-    _show_choices(answer, as_json)
+    _show_choices(answer, as_json, read.guessed)
     show_plan_warnings(answer, read)
     upload = _upload(read.upload, as_json)
     if as_json:

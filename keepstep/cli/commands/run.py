@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -10,6 +11,8 @@ import typer
 from keepstep.cli.commands.jobs import After, Array, Detach, Settings, WaitFor, send, with_others
 from keepstep.cli.commands.options import AsJson, StateDir
 from keepstep.client.errors import BadInput
+
+_GPUS = re.compile(r"(?:(?P<types>[^:]+):)?(?P<count>[0-9]{1,9})|(?P<only_types>[^:]*[A-Za-z][^:]*)")
 
 
 def run(
@@ -35,7 +38,7 @@ def run(
 
     Ranks, cores and memory follow the GPUs. Ctrl-C and exit codes work as for `submit`.
     """
-    from keepstep.cli import changes, guesses
+    from keepstep.cli import changes
     from keepstep.client import commands, default_folder, job_file
 
     try:
@@ -45,16 +48,23 @@ def run(
     if not command:
         raise BadInput("command: is empty; name a program after `--`")
     spec: dict[str, Any] = {"name": name, "framework": framework, "command": command, "working_dir": "."}
-    spec["resources"] = {"nodes": nodes} | ({} if gpus is None else guesses.gpus(gpus))
+    spec["resources"] = {"nodes": nodes} | ({} if gpus is None else parse_gpus(gpus))
     if packages:
         spec["runtime"] = {"packages": packages, "inherit": True}
     changed = changes.read(settings or ())
     if "working_dir" not in changed:
         default_folder.refuse_home_folder(Path(), "add `--set working_dir={}`")
     spec = job_file.changed(spec, changed)
-    if spec["name"] is None:
-        del spec["name"]
-    guessed = {}
-    if spec["framework"] is None:
-        guessed["framework"] = guesses.framework_of(command, Path(spec["working_dir"] or ".").expanduser())
-    send(with_others(job_file.read(spec, guessed), array, after), detach, wait_for, as_json, state_dir, guessed)
+    for field in ("name", "framework"):
+        if spec[field] is None:
+            del spec[field]
+    send(with_others(job_file.read(spec), array, after), detach, wait_for, as_json, state_dir)
+
+
+def parse_gpus(text: str) -> dict[str, Any]:
+    """Return the resources for `8`, `H100`, `H100:8` or `H100,H200:8`. Raises BadInput."""
+    found = _GPUS.fullmatch(text)
+    if found is None:
+        raise BadInput(f"--gpus: must be COUNT or TYPE:COUNT, such as 8 or H100:8, got {text!r}")
+    types = found["types"] or found["only_types"]
+    return {"gpus_per_node": int(found["count"] or 1)} | ({"gpu_type": [name.strip() for name in types.split(",")]} if types else {})

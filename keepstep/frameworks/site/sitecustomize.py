@@ -17,6 +17,8 @@ FOLDER = os.path.dirname(os.path.abspath(__file__))
 CALLBACKS_VARIABLE = "KEEPSTEP_CALLBACKS"  # "0": no trainer gets KeepStep's callback unasked
 FOLDER_VARIABLE = "KEEPSTEP_SITE"
 PYTHON_VARIABLE = "KEEPSTEP_PYTHON"  # the job's own interpreter
+# For a .pth file, with which an interpreter finds this file even if a script has replaced PYTHONPATH.
+PATH_LINE = f'import os, sys; "{FOLDER_VARIABLE}" in os.environ and sys.path.insert(0, os.environ["{FOLDER_VARIABLE}"])\n'
 
 
 class Hook:
@@ -28,12 +30,17 @@ class Hook:
 
 
 _SAME_RUN = "continue the tracker's run after a restart"
+_OWN_PROCESS = "make the launch tool start only this rank's process"
 HOOKS = {
     "jax": Hook("jax.group", "tell JAX where the other ranks are"),
     "torch": Hook("pytorch.group", "count steps or keep other users out of process groups"),
     "transformers.trainer": Hook("trainers.automatic:hook_transformers", trains="Trainer.train"),
     "lightning.pytorch.trainer.trainer": Hook("trainers.automatic:hook_lightning", trains="Trainer.fit"),
     "pytorch_lightning.trainer.trainer": Hook("trainers.automatic:hook_lightning", trains="Trainer.fit"),
+    "torch.distributed.rendezvous": Hook("launch_tools:hook_rendezvous", "keep the script's own process groups apart from the job's"),
+    "torch.distributed.launcher.api": Hook("launch_tools:hook_torchrun", _OWN_PROCESS),
+    "accelerate.commands.launch": Hook("launch_tools:hook_accelerate", _OWN_PROCESS),
+    "deepspeed.launcher.runner": Hook("launch_tools:hook_deepspeed", _OWN_PROCESS),
     "wandb": Hook("trackers.wandb:hook", _SAME_RUN),
     "mlflow.tracking.client": Hook("trackers.mlflow:hook", _SAME_RUN),
     "torch.utils.tensorboard.writer": Hook("trackers.tensorboard:hook_writer", _SAME_RUN),
@@ -85,8 +92,9 @@ def _check_interpreter() -> None:
     """Raise ImportError if KeepStep cannot run here. Callbacks load when training begins, which is too late to find that out."""
     if sys.version_info < _OLDEST_PYTHON:
         raise ImportError(f"Python {sys.version.split()[0]} is too old")
-    import_module("numpy")
-    import_module("xxhash")
+    for name in ("numpy", "xxhash"):
+        if name not in sys.modules and import_module("importlib.util").find_spec(name) is None:
+            raise ImportError(f"No module named {name}")
 
 
 def _step_down_at_training(library: "Any", trains: str, reason: str, remedy: str) -> bool:

@@ -23,6 +23,7 @@ from keepstep.frameworks.pytorch.wrapping import ddp_modules
 from keepstep.frameworks.trainers.replay import DataPosition, warn_lost
 from keepstep.patches.patch import Patch
 from keepstep.protocol.rank_config import read_environment
+from keepstep.rank.claim import find_other_launcher
 from keepstep.run import current_or_start
 from keepstep.snapshot.tree import StateError
 
@@ -66,6 +67,8 @@ class Unsupported(StateError):
 def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
     """Raise Unsupported if the trainer's ``world_size`` is not the job's, or if a value in ``unsupported`` is true."""
     check_torch()
+    if other := find_other_launcher(read_environment()):
+        raise Unsupported(other.reason, other.remedy)
     ranks = read_environment().place.world_size
     if world_size != ranks:
         raise Unsupported(f"The job has {ranks} ranks, but the trainer uses {world_size}", remedy)

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from keepstep.cli import guesses
+from keepstep.cli.commands.run import parse_gpus
+from keepstep.client import guesses
 from keepstep.client.commands import SHELL, words
 from keepstep.client.errors import BadInput
 from orchestrator.core.spec_defaults import derive_name
@@ -72,14 +73,14 @@ def test_run_uploads_the_folder_and_says_what_it_chose(server: Running, tmp_path
     spec, said = submitted(
         server, "run", "--nodes", "2", "--gpus", "H100:8", "--with", "datasets", "--", "python", "train.py", "--lr", "0.10"
     )
-    assert "chose framework=pytorch, name=train, resources.processes_per_node=8" in said
+    assert "chose framework=pytorch, strategy=auto, name=train, resources.processes_per_node=8" in said
     assert (spec["name"], spec["framework"], spec["command"]) == ("train", "pytorch", ["python", "train.py", "--lr", "0.10"])
     assert [spec["resources"][name] for name in ("nodes", "gpus_per_node", "processes_per_node", "gpu_type")] == [2, 8, 8, ["H100"]]
     assert (spec["runtime"]["packages"], spec["runtime"]["inherit"], bool(spec["bundle"])) == (["datasets"], True, True)
     for options, strategy, ranks in (
         (["--framework=tensorflow", "--", "python"], "mirrored", 1),
         (["--framework=tensorflow", "--nodes=2", "--", "python"], "multi_worker_mirrored", 1),
-        (["--set=resources.processes_per_node=2", "--", "python"], "ddp", 2),
+        (["--set=resources.processes_per_node=2", "--", "python"], "auto", 2),
         (["--", "torchrun"], "ddp", 4),
         (["--", "torchrun", "--nproc-per-node=2"], "ddp", 2),
         (["--framework=plain", "--", "torchrun"], None, 1),
@@ -91,9 +92,9 @@ def test_run_uploads_the_folder_and_says_what_it_chose(server: Running, tmp_path
 @pytest.mark.parametrize(
     ("command", "name", "framework"),
     [
-        ("python -u tune.py", "tune", "transformers"),
+        ("python -u tune.py", "tune", "pytorch"),
         ("python -c 'from transformers import AutoModel'", "python", "pytorch"),
-        ("python -c 'import torch, lightning.pytorch as pl; pl.Trainer()'", "python", "lightning"),
+        ("python -c 'import torch, jax'", "python", "plain"),
         ("python -c 'import lightning; lightning.Fabric()'", "python", "pytorch"),
         ("python main.py", "main", "jax"),
         ("python -m lab", "lab", "jax"),
@@ -112,14 +113,24 @@ def test_name_and_framework_follow_the_script(tmp_path: Path, command: str, name
     assert (derive_name(words(command)), guesses.framework_of(words(command), tmp_path)) == (name, framework)
 
 
-def test_two_frameworks_need_a_choice(tmp_path: Path) -> None:
-    with pytest.raises(BadInput, match=r"--framework: .* use jax or pytorch"):
-        guesses.framework_of(["python", "-c", "import torch, jax"], tmp_path)
+def test_a_job_file_needs_no_framework(server: Running, tmp_path: Path) -> None:
+    file = tmp_path / "code/job.yaml"
+    file.parent.mkdir()
+    file.with_name("fit.py").write_text("import torch")
+    for fields, chosen in {
+        "command: python fit.py": ("pytorch", "auto"),
+        "command: python fit.py, strategy: ddp": ("pytorch", "ddp"),
+        "command: trl sft": ("plain", None),
+    }.items():
+        file.write_text(f"{{{fields}}}")
+        spec, _ = submitted(server, "submit", "-f", str(file))
+        assert (spec["framework"], spec["strategy"]) == chosen
+    assert server.http.post("/api/v1/jobs", json={"command": "true"}).json()["spec"]["framework"] == "plain"
 
 
 def test_gpus_have_a_count_and_types() -> None:
-    assert guesses.gpus("H100,H200:8") == {"gpus_per_node": 8, "gpu_type": ["H100", "H200"]}
-    assert guesses.gpus("H100") == {"gpus_per_node": 1, "gpu_type": ["H100"]}
+    assert parse_gpus("H100,H200:8") == {"gpus_per_node": 8, "gpu_type": ["H100", "H200"]}
+    assert parse_gpus("H100") == {"gpus_per_node": 1, "gpu_type": ["H100"]}
     for text in ("", "H100:", "8:H100", "-1", "0.5"):
         with pytest.raises(BadInput, match="--gpus: must be"):
-            guesses.gpus(text)
+            parse_gpus(text)

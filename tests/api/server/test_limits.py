@@ -95,9 +95,9 @@ def test_bodies_are_counted_as_they_come(server: Running) -> None:
 
 
 def test_at_most_a_hundred_bad_fields_are_reported(strict: Running) -> None:
-    for bad, more in ((30, "12 others"), (4000, "more than 80 others")):  # framework and command are missing too
+    for bad, more in ((30, "11 others"), (4000, "more than 80 others")):  # command is missing too
         answer = strict.http.post("/api/v1/jobs", json={f"f{number}": 1 for number in range(bad)})
-        assert len(answer.json()["errors"]) == min(bad + 2, 100)
+        assert len(answer.json()["errors"]) == min(bad + 1, 100)
         assert answer.json()["detail"].endswith(f" and {more}")
 
 

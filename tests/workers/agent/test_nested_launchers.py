@@ -1,86 +1,151 @@
-"""Launchers inside a job: several processes that claim the same rank are refused. Everything else runs."""
+"""Launchers inside a job: they start the job's ranks, or train without snapshots. Two processes never share one rank's state."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 import sys
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from keepstep.client.commands import words
 from keepstep.rank.claim import rank_mismatch
 from keepstep.snapshot.writer import RankPosition
+from tests.workers.local_agents import led_spec
+from tests.workers.local_group import coordinated
 from tests.workers.local_ranks import ranked
 from workers.contract.messages import FailureClass, RankReport
+from workers.policy.group import Stage
 from workers.policy.verdict import judge
 from workers.policy.watching import settled
 
-SHELL = ("bash", "-c", f"{sys.executable} case.py && {sys.executable} case.py; echo after")
-TORCHRUN = (str(Path(sys.executable).with_name("torchrun")), "--standalone", "--nproc-per-node", "3", "case.py", "--lr", "0.1")
 STARTS = "import keepstep\nrun = keepstep.start('plain')\nprint('started', run.rank, 'of', run.world_size, flush=True)\n"
-SPAWNS = """
-import os, sys, time
-import torch.multiprocessing as mp
-import keepstep
-
-def train(number):
-    if GROUP:
-        import torch.distributed as dist
-        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
-        dist.init_process_group("gloo", store=dist.FileStore("rendezvous", 2), rank=number, world_size=2)
-    keepstep.start("plain")
-    time.sleep(60)
-
-if __name__ == "__main__":
-    mp.start_processes(train, nprocs=2, start_method=METHOD)
-"""
-LIGHTNING = """
-import os, subprocess, sys, time
-import keepstep
-if "WORLD_SIZE" not in os.environ:  # as its launcher of processes does
-    subprocess.Popen([sys.executable, *sys.argv], env=os.environ | {"LOCAL_RANK": "1", "NODE_RANK": "0", "WORLD_SIZE": "2"})
+FORKS = """
+import os, time, keepstep
+if os.fork() == 0:
+    os.environ.update(VARIABLES)
 keepstep.start("plain")
-time.sleep(60)  # it waits for the other one
+time.sleep(600)
 """
+# Its last process is killed once, after step 3.
+COUNTS = """
+import os, pathlib, sys, time, numpy, keepstep
+assert pathlib.Path("prepared").exists()
+run, total = keepstep.start("plain"), numpy.zeros(1)
+run.restore(total=total)
+first = run.steps
+for step in range(first, 6):
+    generation = os.environ["KEEPSTEP_GENERATION"]
+    pathlib.Path(f"at-{generation}-{step}-{run.rank}").touch()
+    while not all(os.path.exists(f"at-{generation}-{step}-{rank}") for rank in range(run.world_size)):
+        time.sleep(0.01)
+    if (step, generation) == (3, "0"):
+        time.sleep(0 if run.rank == run.world_size - 1 else 600)
+        os.kill(os.getpid(), 9)
+    total += step
+    run.step()
+pathlib.Path(f"result-{run.rank}").write_text(f"{first} {total[0]} {os.getenv('ACCELERATE_USE_CPU')} {sys.argv[-1]}\\n")
+"""
+AROUND_TOOL = """
+export MASTER_PORT=29511
+if [ "$KEEPSTEP_LOCAL_RANK" = 0 ]; then touch prepared; fi
+{} train.py of-$KEEPSTEP_RANK
+if [ "$KEEPSTEP_LOCAL_RANK" = 0 ]; then cat result-* > results; fi
+"""
+REDUCES = """
+import os, socket, sys, time, torch, torch.distributed as dist
+
+def train(rank):
+    time.sleep(rank == int(sys.argv[-1]))  # so the other one could find the address from an earlier launch
+    dist.init_process_group("gloo", rank=rank, world_size=2)
+    dist.all_reduce(total := torch.ones(1))
+    print(total.item(), file=open("results", "a"), flush=True)
+    dist.barrier()
+    os._exit(0)
+
+if os.getenv("WORLD_SIZE") == "2":
+    train(int(os.environ["RANK"]))
+print(os.getenv("RANK"), file=open("results", "a"), flush=True)
+with socket.create_server(("127.0.0.1", 0)) as free:
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free.getsockname()[1]))
+torch.multiprocessing.start_processes(train, nprocs=2, start_method="fork")
+"""
+exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
+
+
+def run_job(home: Path, script: str, **changes: Any) -> tuple[list[str], list[FailureClass], str]:
+    """Run a job to its end. Return the lines of its file "results", the classes of its incidents, and its logs."""
+
+    async def case(patch: pytest.MonkeyPatch) -> list[FailureClass]:
+        async with coordinated(led_spec(home, **changes), patch, script) as group:
+            await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, within=400)
+            return [incident.kind for incident in group.coordinator.group.incidents]
+
+    with pytest.MonkeyPatch.context() as patch:
+        classes = asyncio.run(case(patch))
+    logs = "".join(file.read_text() for file in sorted(home.rglob("rank-*.log")))
+    assert (home / "work/results").exists(), logs
+    return (home / "work/results").read_text().splitlines(), classes, logs
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("script", "command", "words"),
+    ("tool", "ranks", "expected"),
     [
-        (
-            STARTS,
-            TORCHRUN,
-            ("of 3, started by torchrun inside a job with 1 rank", "[python, case.py, ...]", "processes_per_node: 3}"),
-        ),
-        (
-            SPAWNS.replace("GROUP", "True").replace("METHOD", "'spawn'"),
-            None,
-            ("of 2, started by multiprocessing", "processes_per_node: 2}"),
-        ),
-        (SPAWNS.replace("GROUP", "False").replace("METHOD", "'fork'"), None, ("the second process for rank 0", "call your training")),
-        pytest.param(
-            LIGHTNING,
-            None,
-            ("this process is rank 1 of 2, started by another launcher", "[python, case.py]", "processes_per_node: 2}"),
-            marks=pytest.mark.exhaustive,
-        ),
+        ("python -m torch.distributed.run --nproc_per_node 2", 2, ["3 15.0 true of-0"] * 2),
+        ("torchrun --standalone --nproc_per_node 2 --max_restarts 3", 1, ["0 15.0 None of-0"] * 2),
+        exhaustive("torchrun", 1, ["3 15.0 None of-0"]),
+        exhaustive("python -m torch.distributed.launch --nproc_per_node 2", 2, ["3 15.0 true of-0"] * 2),
+        exhaustive("accelerate launch --num_processes 2", 2, ["3 15.0 true of-0"] * 2),
     ],
-    ids=["torchrun", "spawn", "fork", "lightning"],
+    ids=["the job's size", "more than one rank", "one", "old launch", "accelerate"],
 )
-def test_a_second_process_of_a_rank_is_an_error_of_the_user(
-    tmp_path: Path, script: str, command: tuple[str, ...] | None, words: tuple[str, ...]
-) -> None:
+def test_a_tool_in_a_shell_script_goes_on_after_a_kill(tmp_path: Path, tool: str, ranks: int, expected: list[str]) -> None:
+    results, classes, logs = run_job(tmp_path, COUNTS, command=("bash", "-c", AROUND_TOOL.format(tool)), processes_per_node=ranks)
+    assert (results, classes) == (expected, [FailureClass.INFRASTRUCTURE]), logs
+    assert ("Set resources.processes_per_node to 2" in logs) == (len(expected) > ranks)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "strategy", "ranks", "expected"),
+    [
+        ("python train.py 2", "ddp", 1, ["0", "2.0", "2.0"]),
+        exhaustive("python train.py 2", "auto", 1, ["None", "2.0", "2.0"]),
+        exhaustive("torchrun --nproc-per-node 2 --master-port $MASTER_PORT train.py 2", "ddp", 1, ["2.0"] * 2),
+        exhaustive("for late in 2 0 1; do MASTER_PORT=9 torchrun --nproc-per-node 2 train.py $late; done", "ddp", 2, ["2.0"] * 6),
+    ],
+    ids=["spawn", "spawn as alone", "the job's port", "three launches"],
+)
+def test_the_processes_of_a_script_meet(tmp_path: Path, command: str, strategy: str, ranks: int, expected: list[str]) -> None:
+    fields = {"framework": "pytorch", "strategy": strategy, "processes_per_node": ranks}
+    results, classes, logs = run_job(tmp_path, REDUCES, command=tuple(words(command)), **fields)
+    assert (results, classes) == (expected, []), logs
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("script", "command", "ranks", "message"),
+    [
+        (FORKS.replace("VARIABLES", ""), "python case.py", 1, "the second process for rank 0"),
+        (FORKS.replace("VARIABLES", "WORLD_SIZE='2'"), "python case.py", 1, "the second process for rank 0"),
+        exhaustive("", "torchrun --nproc-per-node 3 case.py || true", 2, "3 per node, but resources.processes_per_node is 2"),
+        exhaustive("", "[ $RANK = 1 ] || torchrun --nproc-per-node 2 case.py", 2, "Run the tool in every rank"),
+    ],
+    ids=["twins", "only one would restore", "another size", "in one rank only"],
+)
+def test_what_cannot_run_is_an_error_of_the_user(tmp_path: Path, script: str, command: str, ranks: int, message: str) -> None:
     async def case() -> RankReport:
-        async with ranked(tmp_path, script, **({"command": command} if command else {})) as one:
+        async with ranked(tmp_path, script, ranks, command=tuple(words(command))) as one:
             return (await one.until(lambda: [r for r in one.ranks.reports() if r.failed_at is not None]))[0]
 
     verdict = judge([settled(asyncio.run(case()), math.inf)])  # though its launcher may not end by itself
     assert verdict is not None
     assert verdict.kind is FailureClass.USER
-    for word in words:
-        assert word in verdict.evidence
+    assert message in verdict.evidence
 
 
 HELPERS = """
@@ -112,9 +177,8 @@ if __name__ == "__main__":
             ("bash", "-c", f"{sys.executable} case.py && {sys.executable} case.py; echo after"),
             "started 0 of 1\nstarted 0 of 1\nafter\n",
         ),
-        ("import os; os.write(1, f\"rank {os.environ['RANK']}\\n\".encode())", TORCHRUN, "rank 2"),
     ],
-    ids=["helpers", "shell", "torchrun without workers"],
+    ids=["helpers", "shell"],
 )
 def test_a_single_process_per_rank_runs_under_any_launcher(
     tmp_path: Path, script: str, command: tuple[str, ...] | None, printed: str
@@ -137,9 +201,9 @@ def test_a_single_process_per_rank_runs_under_any_launcher(
         (
             RankPosition(1, 2, 0, 1, 0),
             {"RANK": "1", "WORLD_SIZE": "2", "LOCAL_WORLD_SIZE": "2"},
-            "processes_per_node: 2}",
+            "processes_per_node to 2",
         ),  # on each of two nodes
-        (RankPosition(0, 2, 0, 1, 0), {"RANK": "3", "WORLD_SIZE": "8", "LOCAL_WORLD_SIZE": "4"}, "rank 3 of 8"),
+        (RankPosition(0, 2, 0, 1, 0), {"RANK": "3", "WORLD_SIZE": "8", "LOCAL_WORLD_SIZE": "4"}, "own group of 8"),
     ],
 )
 def test_what_contradicts_a_place(place: RankPosition, env: dict[str, str], expected: str | None) -> None:

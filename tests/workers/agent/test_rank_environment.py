@@ -17,7 +17,7 @@ from keepstep.protocol.report import Source
 from tests.workers.make import GENERATION, NOTHING, order, spec
 from workers.agent.network_interface import interface_of
 from workers.agent.rank_environment import launcher_environment, rank_environment
-from workers.contract.agent_messages import RestoreOrder
+from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import Origin
 
 TORCHRUN = {
@@ -135,8 +135,16 @@ def test_tensorflow_workers_get_the_addresses_of_all() -> None:
     assert "TF_CONFIG" not in of_rank(framework="tensorflow", strategy="mirrored")
 
 
+@pytest.mark.parametrize(("strategy", "nodes", "gets"), [("ddp", 1, True), ("auto", 1, False), ("auto", 2, True)])
+def test_a_single_rank_gets_the_variables_of_torchrun_only_with_ddp(strategy: str, nodes: int, gets: bool) -> None:
+    order = LaunchOrder(0, NOTHING, 1, "127.0.0.1", 1, True)
+    env = rank_environment(spec(nodes, strategy=strategy), 0, 0, order, "/shm", "/saved", None)
+    assert any(not name.startswith("KEEPSTEP_") for name in env) == gets
+
+
 def test_keepstep_variables_of_a_rank() -> None:
     env = of_rank(every_steps=100, snapshot_every_steps=5, framework="plain", strategy=None)
+    assert json.loads(env.pop("KEEPSTEP_TORCHRUN")).items() <= env.items()
     assert {name: value for name, value in env.items() if name.startswith("KEEPSTEP_")} == {
         "KEEPSTEP_MIN_PROTECTION": "none",
         "KEEPSTEP_CACHE_DIR": "/cache",

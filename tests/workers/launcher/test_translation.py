@@ -117,7 +117,7 @@ def test_settings_that_would_not_reach_all_ranks_are_refused() -> None:
 def test_we_know_which_options_of_accelerate_take_no_value() -> None:
     actions = pytest.importorskip("accelerate.commands.launch").launch_command_parser()._actions
     switches = {name.lstrip("-").replace("-", "_") for action in actions if action.nargs == 0 for name in action.option_strings}
-    assert switches - {"h", "help"} == set(TOOLS[ACCELERATE].switches.split())
+    assert switches - {"h", "help"} <= set(TOOLS[ACCELERATE].switches.split())  # it also has those of older versions
 
 
 TRAINS = """

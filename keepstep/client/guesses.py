@@ -1,34 +1,45 @@
-"""Finds the framework of a script for `keepstep run`, and reads its option --gpus."""
+"""Guesses which framework to preload for a script. A job's protection does not depend on the guess."""
 
 from __future__ import annotations
 
 import ast
-import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.commands import find_python_program
-from keepstep.client.errors import BadInput
-from keepstep.frameworks.registry import BASES, one_of
-from keepstep.launcher.translation import find_tool, rank_command
+from keepstep.client.commands import find_python_program, words
+from keepstep.frameworks import registry
+from keepstep.frameworks.registry import BASES
+from keepstep.launcher.translation import find_tool
 
 OWN_MODULES = {row.module: name for name, row in BASES.items() if row.module}
 LIBRARIES = {  # they count only if the script imports no framework itself
     **dict.fromkeys(("transformers", "lightning", "pytorch_lightning", "accelerate", "trl", "peft", "diffusers", "timm"), "pytorch"),
+    "sentence_transformers": "pytorch",
     **dict.fromkeys(("keras", "tf_keras"), "tensorflow"),
     **dict.fromkeys(("flax", "optax"), "jax"),
 }
-TRAINERS = {  # patterns for the names that a script uses
-    "transformers": r"(transformers|trl|sentence_transformers)\..*Trainer|trl\.scripts\..*",
-    "lightning": r"(pytorch_)?lightning\.(.*\.)?(Trainer|LightningCLI)",
-}
-_GPUS = re.compile(r"(?:(?P<types>[^:]+):)?(?P<count>[0-9]{1,9})|(?P<only_types>[^:]*[A-Za-z][^:]*)")
+
+
+def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]:
+    """Return the framework and the strategy for a spec that names no framework. ``folder`` has the job's code, if there is any."""
+    if spec.get("framework") is not None:
+        return {}
+    try:
+        if spec.get("strategy"):
+            return {"framework": registry.framework_of(spec["strategy"])}
+        command = words(spec["command"]) if isinstance(spec["command"], str) else [*map(str, spec["command"])]
+        if find_tool(command):
+            return {"framework": "pytorch"}
+        framework = framework_of(command, folder) if folder else "plain"
+    except (ValueError, LookupError, TypeError, OSError):  # the server explains a bad spec
+        return {}
+    return {"framework": framework} | ({"strategy": "auto"} if framework == "pytorch" else {})  # one rank runs as it does alone
 
 
 def framework_of(command: Sequence[str], folder: Path) -> str:
-    """Return the framework that the script imports, directly or through modules in ``folder``. Raises BadInput if there are several."""
-    program = find_python_program(rank_command("pytorch", command))
+    """Return the only framework that the script imports, directly or through modules in ``folder``. Else return "plain"."""
+    program = find_python_program(command)
     if program is not None and program.kind == "code":
         imported = _imported([], folder, program.argv[0])
     elif program is not None and program.kind == "module":
@@ -36,16 +47,10 @@ def framework_of(command: Sequence[str], folder: Path) -> str:
     else:
         imported = _imported([folder / word for word in command if word.endswith(".py")][:1], folder)
     modules = {name.partition(".")[0] for name in imported}
-    trainers = [trainer for trainer, pattern in TRAINERS.items() if any(re.fullmatch(pattern, name) for name in imported)]
     for table in (OWN_MODULES, LIBRARIES):
-        found = sorted({table[module] for module in modules & table.keys()})
-        if found == ["pytorch"] and trainers:
-            found = trainers
-        if len(found) > 1:
-            raise BadInput(f"--framework: is required, because the script imports several frameworks; use {one_of(found)}")
-        if found:
-            return found[0]
-    return "pytorch" if find_tool(command) else "plain"
+        if found := {table[module] for module in modules & table.keys()}:
+            return found.pop() if len(found) == 1 else "plain"
+    return "plain"
 
 
 def _imported(scripts: list[Path], folder: Path, code: str = "") -> set[str]:
@@ -64,27 +69,13 @@ def _imported(scripts: list[Path], folder: Path, code: str = "") -> set[str]:
 
 
 def _imports(source: bytes) -> Iterator[tuple[int, list[str]]]:
-    """Yield the number of leading dots and the parts of each imported name, and of each trainer that is used as in `pl.Trainer`."""
+    """Yield the number of leading dots and the parts of each imported name."""
     try:
         tree = ast.parse(source)
     except (SyntaxError, ValueError):  # the job reports that, or has a newer Python
         return
-    aliases: dict[str | None, str] = {}
     for node in ast.walk(tree):
-        if isinstance(node, ast.Attribute) and node.attr.endswith("Trainer"):
-            if module := aliases.get(ast.unparse(node).partition(".")[0]):
-                yield 0, [*module.split("."), node.attr]
-        elif isinstance(node, ast.Import):
-            aliases |= {alias.asname or alias.name.partition(".")[0]: alias.name for alias in node.names}
+        if isinstance(node, ast.Import):
             yield from ((0, alias.name.split(".")) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield from ((node.level, [*(node.module.split(".") if node.module else ()), alias.name]) for alias in node.names)
-
-
-def gpus(text: str) -> dict[str, Any]:
-    """Return the resources for `8`, `H100`, `H100:8` or `H100,H200:8`. Raises BadInput."""
-    found = _GPUS.fullmatch(text)
-    if found is None:
-        raise BadInput(f"--gpus: must be COUNT or TYPE:COUNT, such as 8 or H100:8, got {text!r}")
-    types = found["types"] or found["only_types"]
-    return {"gpus_per_node": int(found["count"] or 1)} | ({"gpu_type": [name.strip() for name in types.split(",")]} if types else {})

@@ -1,0 +1,25 @@
+"""Patches of Python itself, and the private names with which a launcher finds out whether it can fork."""
+
+from keepstep.patches.patch import Patch
+
+IMPORT_ORDER = Patch(
+    "python.import_order",
+    "notice that a script sets a variable which a preloaded library has already read",
+    {"builtins": "__import__", "importlib": "import_module"},
+)
+VARIABLE_READS = Patch(
+    "python.variable_reads",
+    "see which variables and arguments a library reads at import",
+    {"environ": "__getitem__ keys", "sys": "argv"},
+)
+# The public ``run_module`` runs the code in another namespace than ``__main__``, and takes it away before exit handlers run.
+RUN_MODULE = Patch("python.run_module", "run `python -m` in a fork of the launcher", {"runpy": "_run_module_as_main"})
+TORCH_STARTED = Patch(
+    "torch.started_device",
+    "see that an import has started PyTorch's accelerator",
+    {"torch": "_C._get_privateuse1_backend_name cuda._is_in_bad_fork"},
+)
+JAX_STARTED = Patch(
+    "jax.started_device", "see that an import has started JAX's devices", {"jax": "_src.xla_bridge.backends_are_initialized"}
+)
+TENSORFLOW_STARTED = Patch("tensorflow.started_device", "see that an import has started TensorFlow's devices", {"Context": "_initialized"})
