@@ -11,6 +11,7 @@ from pydantic_core import PydanticCustomError
 from keepstep.client.commands import words
 from keepstep.client.invisible_characters import is_hidden
 from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.frameworks.site.sitecustomize import CALLBACKS_VARIABLE
 from keepstep.patches.patch import OPTIONAL_PATCHES_VARIABLE
 from keepstep.protocol.rank_config import ARRAY_VARIABLE, BACKGROUND_VARIABLE
 
@@ -25,7 +26,7 @@ RESERVED_ENV = frozenset({
     "ROLE_WORLD_SIZE", *(name for row in FRAMEWORKS.values() for name in row.reserved),
 })  # fmt: skip
 RESERVED_ENV_PREFIXES = ("KEEPSTEP_", "MASTER_", "TORCHELASTIC_", "RAY_")
-SETTABLE_ENV = (BACKGROUND_VARIABLE, ARRAY_VARIABLE, OPTIONAL_PATCHES_VARIABLE)
+SETTABLE_ENV = (BACKGROUND_VARIABLE, ARRAY_VARIABLE, OPTIONAL_PATCHES_VARIABLE, CALLBACKS_VARIABLE)
 
 AnyNumber = Annotated[float, Field(allow_inf_nan=False)]
 # For the step of a checkpoint, where null means the latest one too.

@@ -15,7 +15,7 @@ from tests.workers.local_ranks import ranked
 pytestmark = pytest.mark.slow
 # Versions of libraries that have none of what KeepStep needs.
 LIBRARIES = {
-    "torch.py": "",
+    "torch.py": "import random as default_generator",
     "transformers/__init__.py": "",
     "transformers/trainer.py": "class Trainer:\n    def train(self): print('trained')",
 }
