@@ -18,7 +18,7 @@ def test_only_steps_with_a_snapshot_wait(cuda: Warm, shm: Path) -> None:
 
 @pytest.mark.parametrize("trainer", ["lightning", "transformers"])
 def test_a_callback_adds_no_wait(cuda: Warm, shm: Path, trainer: str) -> None:
-    (rank,) = cuda.run(shm, 1, f"{PROGRAMS}/count_trainer_waits.py {trainer}", [0], KEEPSTEP_SNAPSHOT_EVERY="100")
+    (rank,) = cuda.run(shm, 1, f"{PROGRAMS}/count_trainer_waits.py {trainer}", [0], KEEPSTEP_SNAPSHOT_EVERY="100", KEEPSTEP_CALLBACKS="0")
     assert rank["with="].split()[1:] == rank["without="].split()[1:]
 
 
