@@ -154,11 +154,12 @@ def _create_store(job: dict[str, str], original: Callable[..., Any], hostname: s
     from torch.distributed import PrefixStore
 
     is_ours = str(port) == job["MASTER_PORT"]
-    if not is_ours and os.environ.get("TORCHELASTIC_RUN_ID") == job["TORCHELASTIC_RUN_ID"] and os.environ.pop(_USES_OUR_STORE, None):
+    if not is_ours and os.environ.get("TORCHELASTIC_RUN_ID") == job["TORCHELASTIC_RUN_ID"] and _USES_OUR_STORE in os.environ:
+        before = os.environ.pop(_USES_OUR_STORE)
         try:  # the script has chosen the port, as it does for mp.spawn, so no store listens there yet
             return original(hostname, port, *args, **options)
         finally:
-            os.environ[_USES_OUR_STORE] = "True"
+            os.environ[_USES_OUR_STORE] = before
     store = original(hostname, port, *args, **options)
     launch = os.environ.get(LAUNCH_VARIABLE, "0")
     return PrefixStore(f"launch-{launch}", store) if is_ours and launch != "0" else store  # it still has the addresses of earlier launches

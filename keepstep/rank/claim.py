@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NoReturn
 
+from keepstep.launcher.process_tree import descendants
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
@@ -53,8 +54,16 @@ def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
         return None
     if mismatch := rank_mismatch(environment.place, os.environ, _process_group()):
         return mismatch
-    if multiprocessing.parent_process() is not None and _holder != os.getpid():  # after a restart, another worker could get its state
+    if _holder == os.getpid():
+        return None
+    if multiprocessing.parent_process() is not None:  # after a restart, another worker could get its state
         return ProtectionReport(ProtectionLevel.NONE, "This training runs in a worker of multiprocessing", "Train in the main process")
+    with (
+        contextlib.suppress(OSError),
+        contextlib.closing(StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))) as page,
+    ):
+        if os.getpid() in descendants(page.read().thread):
+            return ProtectionReport(ProtectionLevel.NONE, "Another training has started this process", "Train in the main process")
     return None
 
 

@@ -58,6 +58,7 @@ step_down(ProtectionReport(ProtectionLevel.NONE, *sys.argv[1:]))"""
 
 def install() -> None:
     """Hook the libraries that are loaded now, and the others after their import."""
+    atexit.register(_report_crash)
     loaded = [name for name in HOOKS if sys.modules.get(name)]
     sys.meta_path.insert(0, _LibraryFinder())
     for name in loaded:
@@ -153,7 +154,6 @@ def _report_crash() -> None:
 
 
 if __name__ == "sitecustomize":
-    atexit.register(_report_crash)
     sys.meta_path.append(_KeepStepFinder())
     install()
     sys.path[:] = [entry for entry in sys.path if entry != FOLDER]

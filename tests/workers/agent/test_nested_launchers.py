@@ -148,6 +148,48 @@ def test_what_cannot_run_is_an_error_of_the_user(tmp_path: Path, script: str, co
     assert message in verdict.evidence
 
 
+TRAINS = """
+import os, torch, transformers
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return {"loss": super().forward(x).square().sum()}
+
+class Tuner(transformers.Trainer):
+    def training_step(self, *args):
+        loss = super().training_step(*args)
+        if self.args.process_index == 0:
+            print(self.state.global_step, file=open("results", "a"), flush=True)
+        if (self.state.global_step, os.environ["KEEPSTEP_GENERATION"]) == (3, "0"):
+            torch.distributed.barrier()
+            os.kill(os.getpid(), 9)
+        return loss
+
+arguments = transformers.TrainingArguments("out", max_steps=5, save_steps=2, use_cpu=True, report_to=[], ddp_backend="gloo")
+Tuner(Model(2, 1), arguments, train_dataset=[{"x": torch.ones(2)}] * 99).train()
+"""
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("ranks", "steps"), [(2, "012334"), (1, "0123234")], ids=["snapshots", "own checkpoints"])
+def test_a_trainer_behind_torchrun_resumes_without_framework(tmp_path: Path, ranks: int, steps: str) -> None:
+    command = ("bash", "-ec", "torchrun --standalone --nproc_per_node 2 train.py; echo done")
+    results, classes, logs = run_job(tmp_path, TRAINS, command=command, processes_per_node=ranks)
+    assert ("".join(results), classes) == (steps, [FailureClass.INFRASTRUCTURE]), logs
+    assert ("Set resources.processes_per_node to 2" in logs) == (ranks == 1)
+
+
+ASKS = """
+import multiprocessing, subprocess, sys, keepstep
+QUESTION = "from keepstep.protocol.rank_config import read_environment; from keepstep.rank.claim import find_other_launcher; "
+QUESTION += "print(find_other_launcher(read_environment()) is None)"
+(worker := multiprocessing.get_context("fork").Process(target=exec, args=(QUESTION,))).start()
+worker.join()
+subprocess.run([sys.executable, "-c", QUESTION])
+keepstep.start()
+subprocess.run([sys.executable, "-c", QUESTION])
+exec(QUESTION)
+"""
 HELPERS = """
 import multiprocessing, subprocess, sys
 import torch, keepstep
@@ -172,13 +214,14 @@ if __name__ == "__main__":
     ("script", "command", "printed"),
     [
         (HELPERS, None, "trained"),
+        (ASKS, None, "False\nTrue\nFalse\nTrue\n"),
         (
             STARTS,
             ("bash", "-c", f"{sys.executable} case.py && {sys.executable} case.py; echo after"),
             "started 0 of 1\nstarted 0 of 1\nafter\n",
         ),
     ],
-    ids=["helpers", "shell"],
+    ids=["helpers", "who may claim", "shell"],
 )
 def test_a_single_process_per_rank_runs_under_any_launcher(
     tmp_path: Path, script: str, command: tuple[str, ...] | None, printed: str
