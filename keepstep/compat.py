@@ -1,12 +1,15 @@
-"""What Python 3.10 lacks. Jobs and the client may run there; the server needs 3.11."""
+"""What Python 3.10 and Windows lack. Jobs may use the former, and the client and scripts that run alone may use both."""
 
 from __future__ import annotations
 
+import os
 import sys
+from collections.abc import Callable
 from enum import Enum
 
-__all__ = ["POSSESSIVE", "StrEnum"]
+__all__ = ["HAS_DIR_FD", "POSSESSIVE", "StrEnum", "call_after_fork"]
 
+HAS_DIR_FD = hasattr(os, "O_DIRECTORY")  # Windows cannot open a folder
 # After a quantifier, it saves the memory for backtracking. The pattern must match the same without it.
 POSSESSIVE = "+" if sys.version_info >= (3, 11) else ""
 
@@ -21,3 +24,9 @@ else:
         @staticmethod
         def _generate_next_value_(name: str, *_: object) -> str:
             return name.lower()
+
+
+def call_after_fork(function: Callable[[], object]) -> None:
+    """Call ``function`` in each forked child, if this system has forks."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=function)

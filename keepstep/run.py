@@ -19,6 +19,7 @@ from dataclasses import replace
 from types import FrameType, SimpleNamespace
 from typing import Any, NoReturn
 
+from keepstep.compat import call_after_fork
 from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.registry import Adapter, Serves, adapter_of, framework_of
 from keepstep.frameworks.versions import untested_libraries
@@ -204,7 +205,7 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
     _started._session.install_handlers()
     if not mismatch and (counting := sys.modules.get(COUNTING)):
         counting.stop_counting()
-    os.register_at_fork(after_in_child=_forget_in_child)
+    call_after_fork(_forget_in_child)
     return _started
 
 

@@ -17,7 +17,7 @@ from packaging.utils import canonicalize_name
 
 from keepstep.cli.main import SERVER_COMMANDS
 from keepstep.frameworks.site.sitecustomize import PATH_LINE
-from keepstep.frameworks.versions import TESTED, untested_libraries
+from keepstep.frameworks.versions import SUPPORTED, TESTED, untested_libraries
 
 pytestmark = pytest.mark.slow
 
@@ -82,6 +82,12 @@ def test_the_wheels_need_each_other_in_the_same_version(wheels: Path) -> None:
     assert f"keepstep=={client.version}" in (server.requires or ())
 
 
+def test_nothing_that_users_install_has_a_cap(wheels: Path) -> None:
+    for needed in map(Requirement, metadata(wheels / "keepstep").requires or ()):
+        if not any(f'"{extra}"' in str(needed.marker) for extra in ("server", "dev", "docs", "bench")):
+            assert [bound.operator for bound in needed.specifier] == [">="], needed
+
+
 def test_the_light_package_stays_light(wheels: Path) -> None:
     packages = dependencies(metadata(wheels / "keepstep"))
     assert len(packages) + 1 <= 20, sorted(packages)
@@ -119,11 +125,11 @@ def names_below(folder: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("module", [module for module in TESTED if module != "deepspeed"])  # it has no extra; tests/stacks checks it
-def test_the_tested_versions_are_those_that_pip_may_install(module: str) -> None:
+def test_the_extras_begin_at_the_oldest_version_and_we_test_with_the_preferred_one(module: str) -> None:
     name, (major, minor) = module.replace("_", "-"), map(int, TESTED[module].split("."))
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     ranges = {each for extra in extras.values() for each in extra if each.startswith(f"{name}>")}
-    assert ranges == {f"{name}>={major}.{minor},<{major}.{minor + 1}"}
+    assert ranges == {f"{name}>={SUPPORTED[module][0]}"}
     assert f"\n{name}=={major}.{minor}." in (ROOT / "constraints.txt").read_text()
 
 

@@ -29,6 +29,7 @@ from keepstep.frameworks.registry import BASES, one_of
 from orchestrator import maintenance, state_folder
 from orchestrator.adapters.ray import embedded_cluster, tls
 from orchestrator.adapters.ray.existing import check_reachable
+from orchestrator.adapters.ray.version_check import find_version_mismatch
 from orchestrator.adapters.storage import access
 from orchestrator.adapters.storage.access import inspect_isolation
 from orchestrator.core.isolation import isolation_gaps, shared_projects
@@ -166,7 +167,17 @@ def _cluster(settings: Settings) -> str:
         check_reachable(address)
     except Unavailable as error:
         raise Problem(str(error), "start Ray there, or set KEEPSTEP_RAY_ADDRESS to host:port of the Ray head, without ray://") from error
-    return f"{address} accepts connections"
+    return _compare_versions(address)
+
+
+def _compare_versions(address: str) -> str:
+    try:
+        mismatch = find_version_mismatch(address)
+    except Unavailable as error:  # this shell may lack the server's token
+        return f"{address} accepts connections, but its version is unknown: {error}"
+    if mismatch:
+        raise Problem(mismatch, "start Ray with this machine's versions on all nodes, as `keepstep head` does")
+    return f"{address} runs the same Ray and Python as this machine"
 
 
 def _storage(settings: Settings) -> str:

@@ -14,6 +14,7 @@ import yaml
 
 from keepstep.client.duplicate_keys import TWICE
 from keepstep.client.errors import BadInput
+from keepstep.client.variables import escape_dollars
 from keepstep.client.yaml_text import Loader, explain
 
 FORM = "must have the form FIELD=VALUE, such as env.LR=1e-4 or checkpoint.every_steps=50"
@@ -66,7 +67,7 @@ def _from_environment(name: str) -> str:
         raise ValueError(FORM)
     if variable not in os.environ:
         raise ValueError(f"has no value, and the environment variable {variable} is not set; export {variable}, or write {name}=VALUE")
-    return os.environ[variable]
+    return escape_dollars(os.environ[variable]) if section == "env" else os.environ[variable]
 
 
 def _find_text_type(name: str) -> type | None:

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable
 from functools import cache
 from itertools import takewhile
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -46,6 +46,9 @@ set KEEPSTEP_SERVER and KEEPSTEP_TOKEN. Exit code 2 means that the input was inv
 request, or it did not answer.
 
 The commands that run a server or a node come with keepstep[server]."""
+
+# A wrong option or argument. Depending on its version, typer takes this class from click or has its own.
+UsageError: Any = typer.BadParameter.__base__
 
 app = typer.Typer(
     cls=SectionedGroup,
@@ -122,7 +125,7 @@ def main() -> None:
         sys.exit(app(standalone_mode=not as_json))
     except ClientError as error:
         _fail(error, as_json)
-    except typer.TyperException as error:  # a wrong option or argument
+    except UsageError as error:
         option = getattr(error, "param", None)  # of a value that cannot be used
         _fail(BadInput(f"{option.opts[0]}: {error.message}" if option and error.message else error.format_message()), as_json)
     except OSError as error:

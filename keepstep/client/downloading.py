@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import stat
 import time
@@ -16,7 +15,7 @@ import xxhash
 
 from keepstep.client.errors import BadInput, DownloadDamaged, ServerDown
 from keepstep.client.file_paths import is_plain_path
-from keepstep.client.target_folder import enter_target_folder
+from keepstep.client.target_folder import can_create, enter_target_folder
 from keepstep.client.transport import PATIENT, Transport
 
 if TYPE_CHECKING:
@@ -38,6 +37,8 @@ def choose(job: str, what: str | None, outputs: Sequence[str], listed: Callable[
             chosen = {file["path"][len(top) + 1 :] or top.rpartition("/")[2]: file for file in files}
             if odd := next((path for path in chosen if not is_plain_path(path)), None):
                 raise BadInput(f"the server lists the path {odd!r}, which would leave the folder. Nothing was downloaded")
+            if odd := next((path for path in chosen if not can_create(path)), None):
+                raise BadInput(f"Windows does not allow the name {odd!r}, so nothing was downloaded. Choose other files, or use WSL")
             if what is None and (absent := set(outputs) - {path.partition("/")[0] for path in chosen}):
                 raise BadInput(f"the output {min(absent)} of job {job} is not stored yet. Wait for the job, or name another output")
             return chosen
@@ -64,31 +65,37 @@ class Download:
         if file["xxh3"] is None:
             file = self._patiently(lambda: self.server().get_within(f"{self.route}/checksum", PATIENT, path=file["path"]))
         with enter_target_folder(self.top, target.parent) as folder:
-            if _has_copy(folder, target.name, file):
+            if _has_copy(folder, _name_in(folder, target), file):
                 self._advance(file["bytes"])
             else:
                 self._write(file, folder, target)
         return file
 
-    def _write(self, file: File, folder: int, target: Path) -> None:
-        part = f".keepstep-{xxhash.xxh3_64_hexdigest(target.name.encode())}.part"
+    def _write(self, file: File, folder: int | None, target: Path) -> None:
+        part = _name_in(folder, target.with_name(f".keepstep-{xxhash.xxh3_64_hexdigest(target.name.encode())}.part"))
         with _open_file(folder, part, "a+b") as opened:
-            try:
-                fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise BadInput(f"another download is writing {target}. Wait for it, or choose another folder") from None
-            self._advance(opened.tell())
-            for _ in range(2):  # the first bytes may be those of an earlier version
-                self._patiently(lambda: self._append(file, opened))
-                opened.flush()
-                if _checksum(opened) == file["xxh3"]:
-                    os.fsync(opened.fileno())
-                    os.replace(part, target.name, src_dir_fd=folder, dst_dir_fd=folder)
-                    return
-                self._advance(-opened.tell())
-                opened.truncate(opened.seek(0))
+            is_locked = _lock(opened, target)
+            is_intact = self._fill(file, opened)
+            if not is_locked:
+                opened.close()
+            if is_intact:
+                os.replace(part, _name_in(folder, target), src_dir_fd=folder, dst_dir_fd=folder)
+                return
             os.unlink(part, dir_fd=folder)
         raise DownloadDamaged(f"{file['path']} does not match its checksum. If the job is writing it, try again; otherwise, check storage")
+
+    def _fill(self, file: File, opened: IO[bytes]) -> bool:
+        """Add the missing bytes, and return whether the checksum matches."""
+        self._advance(opened.tell())
+        for _ in range(2):  # the first bytes may be those of an earlier version
+            self._patiently(lambda: self._append(file, opened))
+            opened.flush()
+            if _checksum(opened) == file["xxh3"]:
+                os.fsync(opened.fileno())
+                return True
+            self._advance(-opened.tell())
+            opened.truncate(opened.seek(0))
+        return False
 
     def _append(self, file: File, opened: IO[bytes]) -> None:
         if opened.tell() < file["bytes"]:
@@ -112,11 +119,32 @@ class Download:
                 time.sleep(RETRY_S)
 
 
-def _open_file(folder: int, name: str, mode: str) -> IO[bytes]:
+def _lock(opened: IO[bytes], target: Path) -> bool:
+    """Keep other downloads away. Return False on Windows, which instead refuses to rename a file while any process has it open."""
+    try:
+        import fcntl
+
+        fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except ImportError:
+        return False
+    except BlockingIOError:
+        raise BadInput(f"another download is writing {target}. Wait for it, or choose another folder") from None
+    return True
+
+
+def _name_in(folder: int | None, path: Path) -> str:
+    return str(path) if folder is None else path.name
+
+
+def _open_file(folder: int | None, name: str, mode: str) -> IO[bytes]:
+    if folder is None:
+        if os.path.islink(name):
+            raise BadInput(f"{name} is a link. Download into a new folder")
+        return open(name, mode)
     return open(name, mode, opener=lambda _, flags: os.open(name, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666, dir_fd=folder))
 
 
-def _has_copy(folder: int, name: str, file: File) -> bool:
+def _has_copy(folder: int | None, name: str, file: File) -> bool:
     with suppress(FileNotFoundError):
         info = os.lstat(name, dir_fd=folder)
         if stat.S_ISREG(info.st_mode) and info.st_size == file["bytes"]:

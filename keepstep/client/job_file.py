@@ -26,6 +26,7 @@ from keepstep.client.guesses import guess_fields
 from keepstep.client.json_limits import has_more_entries
 from keepstep.client.packing import within_limits
 from keepstep.client.upload_survey import Survey, survey
+from keepstep.client.variables import escape_dollars
 from keepstep.client.yaml_text import MAX_WRITTEN, Loader, explain
 from keepstep.launcher.translation import DEFAULT_CONFIG, parse_launch
 
@@ -129,7 +130,8 @@ def _fill(spec: dict[str, Any], section: str) -> list[str]:
     if not isinstance(values, dict):
         return []
     wanted = [name for name, value in values.items() if value is None and _is_name(name)]
-    spec[section] = values | {name: os.environ[name] for name in wanted if name in os.environ}
+    quote = escape_dollars if section == "env" else str
+    spec[section] = values | {name: quote(os.environ[name]) for name in wanted if name in os.environ}
     missing = "has no value, and the environment variable {0} is not set; export {0}, or write a value"
     return [f"{section}.{name}: {missing.format(name)}" for name in wanted if name not in os.environ]
 

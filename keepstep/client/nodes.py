@@ -64,8 +64,8 @@ class NodeClient(BaseClient):
 def _actor() -> str:
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # a container's user may have no name
-        user = str(os.getuid())
+    except (ImportError, KeyError, OSError):  # a container's user may have no name
+        user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
     return f"{user}@{socket.gethostname().partition('.')[0]}"
 
 

@@ -4,19 +4,36 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from keepstep.client.errors import BadInput
+from keepstep.compat import HAS_DIR_FD
 
-_FOLDER = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY  # macOS lacks O_PATH
+_FOLDER = getattr(os, "O_PATH", os.O_RDONLY) | getattr(os, "O_DIRECTORY", 0)  # macOS lacks O_PATH
+# With a colon, a name could choose another drive. Windows drops a dot or a space at the end, and opens a device for a name like NUL.
+_NOT_ON_WINDOWS = re.compile(r'[<>:"|?*\x00-\x1f]|[. ](/|$)|(^|/)(CON|PRN|AUX|NUL|COM\d|LPT\d)(\.|/|$)', re.IGNORECASE)
+
+
+def can_create(path: str) -> bool:
+    """Return whether this system allows a file with this relative path."""
+    return HAS_DIR_FD or not _NOT_ON_WINDOWS.search(path)
 
 
 @contextmanager
-def enter_target_folder(top: Path, folder: Path) -> Iterator[int]:
-    """Make ``folder``, at or below the user's own choice ``top``, and yield it for ``dir_fd``. Raises BadInput, OSError."""
+def enter_target_folder(top: Path, folder: Path) -> Iterator[int | None]:
+    """Make ``folder``, at or below the user's own choice ``top``, and yield it for ``dir_fd``. Raises BadInput, OSError.
+
+    On Windows, it yields None, and only notices the links that are already there."""
     top.mkdir(parents=True, exist_ok=True)
+    if not HAS_DIR_FD:
+        if not folder.resolve().is_relative_to(top.resolve()):
+            raise BadInput(f"a link leads {folder} out of {top}. Download into a new folder")
+        folder.mkdir(parents=True, exist_ok=True)
+        yield None
+        return
     current = os.open(top, _FOLDER)
     try:
         path = top

@@ -7,7 +7,6 @@ State from ``start_from`` may have any author, so it can name only files in the 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import shutil
 import uuid
@@ -133,6 +132,8 @@ def copy(source: str, target: str, replace: bool = True) -> bool:
 
 @contextlib.contextmanager
 def _locked(folder: Path) -> Iterator[None]:
+    import fcntl  # Windows lacks it, and only jobs get here
+
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         with contextlib.suppress(OSError):  # some network file systems have no locks

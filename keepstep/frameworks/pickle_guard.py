@@ -6,13 +6,13 @@ KeepStep pickles nothing. But a part's own ``load_state_dict`` may unpickle byte
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any
 
+from keepstep.compat import call_after_fork
 from keepstep.frameworks.model_files import SOURCES
 from keepstep.frameworks.patching import preceded, replaced
 from keepstep.patches.pytorch import LOADER_GUARD, TORCHSCRIPT_GUARD, WORKER_PICKLES
@@ -60,7 +60,7 @@ def _install_hook() -> None:
 
     sys.addaudithook(_check_event)  # Python cannot remove it again
     # A part may start loader workers. Their samples and messages do not come from the checkpoint.
-    os.register_at_fork(after_in_child=partial(_is_restricted.set, False))
+    call_after_fork(partial(_is_restricted.set, False))
     WORKER_PICKLES.check(ForkingPickler=ForkingPickler)
     WORKER_PICKLES.replace(ForkingPickler, loads=staticmethod(restrict_pickle(False)(ForkingPickler.loads)))
 

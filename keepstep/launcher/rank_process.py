@@ -49,6 +49,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray blocks SIGINT in its workers, and the launcher inherits that
     _redirect_output(log)
     os.environ.update(order.env)
+    cold = cold or order.cold
     files = NodeFiles(Path(config.shm))
     error_file = files.error(order.rank)
     try:

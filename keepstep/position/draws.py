@@ -6,9 +6,13 @@ import os
 import random
 import sys
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from keepstep.accelerators.torch_build import accelerator_type
+from keepstep.protocol.notes import leave_note
+from keepstep.reasons import EventReason
 
 DIFFERS = "Each sample is still used once, but unless you seed each one, a restart augments it differently than an undisturbed run"
 AHEAD = (
@@ -39,7 +43,7 @@ def has_drawn(before: dict[str, Any] | None, now: dict[str, Any]) -> bool:
 
 
 class WatchedCollate:
-    """Wraps a loader's ``collate_fn``, and calls ``warn`` in a forked worker that has drawn random numbers since its last batch."""
+    """Wraps a loader's ``collate_fn``, and calls ``warn`` in a worker that has drawn random numbers since its last batch."""
 
     def __init__(self, collate: Callable[[Any], Any], warn: Callable[[], None]) -> None:
         self.collate, self._warn = collate, warn
@@ -55,5 +59,13 @@ class WatchedCollate:
                 self._warn()
         return batch
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return next, (iter([self.collate]),)  # a spawned worker cannot reach ``warn``, so it gets the plain function
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_warn": partial(warn_from_spawned_worker, IN_WORKERS)}
+
+
+def warn_from_spawned_worker(warning: str) -> None:
+    """Warn without the run, which only forks have. From Python 3.14 on, workers are not forks by default."""
+    text = warning.format(name="a loader")
+    print(f"keepstep: {text}", flush=True)
+    if shm := os.environ.get("KEEPSTEP_SHM"):
+        leave_note(Path(shm), int(os.environ.get("KEEPSTEP_RANK", 0)), EventReason.STATE_NOT_SAVED, text, text)

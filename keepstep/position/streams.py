@@ -21,6 +21,7 @@ from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.plain import random_state, set_random_state
 from keepstep.patches.data import STREAM_POSITION, STREAM_SHUFFLE
 from keepstep.position.checksums import checksum_of
+from keepstep.position.draws import warn_from_spawned_worker
 from keepstep.position.memory import memory_of
 from keepstep.rank.progress import PROGRESS
 
@@ -76,7 +77,7 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
         return getattr(self._dataset, name)
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_warn": self._warn and _print}  # a spawned worker cannot reach ``warn``
+        return vars(self) | {"_warn": self._warn and warn_from_spawned_worker}
 
     def state_dict(self) -> dict[str, Any]:
         """Return a state that the dataset can also load by itself, as it does from a trainer's own checkpoint."""
@@ -122,10 +123,6 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
                 after = None
             self._count, self._checksum, before = self._count + 1, checksum_of(sample, self._checksum), after
             yield sample
-
-
-def _print(warning: str) -> None:
-    print(f"keepstep: {warning.format(name='a loader')}", flush=True)
 
 
 def _samples_from(dataset: Any, state: Any) -> Iterator[Any]:

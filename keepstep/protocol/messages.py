@@ -50,6 +50,7 @@ class StartRank(Order):
     secret: list[str] = field(default_factory=list)
     doubtful: list[str] = field(default_factory=list)
     arguments: list[str] = field(default_factory=list)  # of ``restart.resume``
+    cold: bool = False  # it needs a new interpreter, because the launcher has imported with other variables
 
 
 @dataclass(frozen=True)

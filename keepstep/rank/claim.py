@@ -7,7 +7,6 @@ the rank number that KeepStep set, so they train without snapshots. A single pro
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import multiprocessing
 import os
 import re
@@ -118,6 +117,8 @@ def _number(env: Mapping[str, str], name: str, default: int) -> int:
 
 def _lock(shm: Path, place: RankPosition, is_shared: bool) -> bool:
     """Return False if another running process has claimed this rank of this generation. The lock ends with the process."""
+    import fcntl  # Windows lacks it, and only jobs get here
+
     global _held, _holder
     _held = os.open(NodeFiles(shm).claim(place.rank), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:

@@ -6,12 +6,12 @@ Scripts never see it. The callbacks for Keras, Lightning and Transformers reach 
 from __future__ import annotations
 
 import atexit
-import os
 import sys
 import threading
 import time
 from typing import Any
 
+from keepstep.compat import call_after_fork
 from keepstep.frameworks.registry import Adapter, Wraps
 from keepstep.frameworks.trackers.flushing import FLUSHERS, flush_trackers
 from keepstep.protocol.protection import NEVER_RESTORES
@@ -224,7 +224,7 @@ class Session:
         sys.excepthook = mark_failed
         if self.environment.launched and threading.current_thread() is threading.main_thread():
             self.stop.handle_sigterm()
-        os.register_at_fork(after_in_child=self._forget_in_child)
+        call_after_fork(self._forget_in_child)
 
     def _forget_in_child(self) -> None:
         atexit.unregister(self.finish)

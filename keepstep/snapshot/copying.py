@@ -23,7 +23,8 @@ from keepstep.snapshot.frozen import Content, Frozen
 from keepstep.snapshot.layout import LARGE, Layout
 from keepstep.snapshot.tree import LeafSpec, numpy_type
 
-_memcmp = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(("memcmp", ctypes.CDLL(None)))
+_LIBC = ctypes.cdll.msvcrt if hasattr(ctypes, "WinDLL") else ctypes.CDLL(None)
+_memcmp = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(("memcmp", _LIBC))
 
 
 @dataclass

@@ -12,12 +12,13 @@ import tempfile
 import uuid
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from keepstep.compat import HAS_DIR_FD
 from keepstep.snapshot.joining import dotted
 from keepstep.snapshot.layout import lay_out
 from keepstep.snapshot.lora import BASE, LoraAdapter
@@ -47,7 +48,7 @@ def scratch_beside(target: Path) -> Iterator[Path]:
     """Yield a hidden, temporary folder on the file system of ``target``."""
     folder = target.with_name(f".{target.name}.{uuid.uuid4().hex[:8]}.part")
     folder.mkdir(mode=0o700, parents=True)
-    with _hold_new_folder(folder) as held:
+    with _hold_new_folder(folder) if HAS_DIR_FD else nullcontext(folder) as held:
         try:
             yield held
         finally:

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from keepstep.compat import call_after_fork
 from keepstep.snapshot.layout import LARGE
 from keepstep.snapshot.saved_arrays import Range
 from keepstep.snapshot.slots import PACKED_HEADER, Header, parse_header, view_of
@@ -65,4 +66,4 @@ def _close_all() -> None:
         file.close()
 
 
-os.register_at_fork(after_in_child=_close_all)
+call_after_fork(_close_all)

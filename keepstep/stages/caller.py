@@ -87,7 +87,7 @@ def _text(value: Any, depth: int) -> str | None:
 def _shell() -> tuple[str, list[str]]:
     """Return (a hash of the job's command, the variables that it has given to this process). Both are empty if this is that command."""
     with contextlib.suppress(OSError):
-        if (rank := os.getsid(0)) != os.getpid():
+        if hasattr(os, "getsid") and (rank := os.getsid(0)) != os.getpid():
             is_fork = os.path.samefile(f"/proc/{rank}/exe", "/proc/self/exe")  # of the launcher, whose variables /proc would show
             added = set() if is_fork else set(_read("self", "environ")) - set(_read(rank, "environ"))
             if LAUNCH_VARIABLE in os.environ and (tmp := os.environ.get("TMPDIR")):  # the tool's imports name caches on this node

@@ -94,6 +94,7 @@ class JobSpec(Section):
         default_factory=dict, max_length=1000,
         description="Environment of each rank: at most 1000 names of letters, digits and _, strings or numbers without NUL, 128 KiB in all."
         " Not the names that KeepStep sets, such as `RANK`, `MASTER_*`, `TORCHELASTIC_*`, `KEEPSTEP_*`, `RAY_*` and `TF_CONFIG`."
+        " In values, `$NAME` and `${NAME}` expand on the node, and `$$` is a dollar sign."
         " You may set `KEEPSTEP_BACKGROUND_MB`, `KEEPSTEP_CALLBACKS`, `KEEPSTEP_OPTIONAL_PATCHES` and `KEEPSTEP_ARRAY_INDEX`.",
     )  # fmt: skip
     secrets: dict[EnvName, Secret] = Field(

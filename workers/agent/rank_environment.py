@@ -10,6 +10,7 @@ from pathlib import Path
 from keepstep.accelerators.confinement import assigned_gpus, confine_variables
 from keepstep.accelerators.presence import given_variable
 from keepstep.accelerators.vendors import NUMBERING
+from keepstep.client.variables import Expansion
 from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.rank_config import TORCHRUN_VARIABLE, RankConfig, RestoreFrom
@@ -101,6 +102,12 @@ def rank_environment(
     if peer_variables := strategy_of(spec.framework, spec.strategy).peer_variables:
         env |= peer_variables(order.peers, rank, spec.roles)
     return env
+
+
+def expand_for_rank(of_job: Mapping[str, str], of_node: Mapping[str, str], of_rank: Mapping[str, str]) -> Expansion:
+    """Expand the job's ``env``. It cannot copy KeepStep's private variables, because ``exec`` would get the copies."""
+    public = {name: value for name, value in of_rank.items() if not (name in _RANK_ONLY and name.startswith("KEEPSTEP_"))}
+    return Expansion(of_job, {**of_node, **public})
 
 
 def exec_environment(of_rank: Mapping[str, str]) -> dict[str, str]:

@@ -16,9 +16,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from keepstep.accelerators.confinement import confine_variables
 from keepstep.accelerators.nccl_config import configures_interface
 from keepstep.accelerators.vendors import NUMBERING, NVIDIA, identify_gpus, node_vendor
 from keepstep.client.exposed_secrets import exposed
+from keepstep.client.variables import Expansion
 from keepstep.launcher.drills import inject, remove_cgroup
 from keepstep.launcher.process_tree import end_orphans, send_signal
 from keepstep.launcher.translation import rank_command
@@ -33,7 +35,7 @@ from keepstep.rank.mask import Mask
 from keepstep.rank.program import parse_python
 from keepstep.reasons import EventReason
 from workers.agent.launcher_link import LauncherLink
-from workers.agent.rank_environment import launcher_environment, rank_environment
+from workers.agent.rank_environment import expand_for_rank, launcher_environment, node_environment, rank_environment
 from workers.agent.rank_reports import Window, urgent
 from workers.agent.rendezvous import RendezvousStores
 from workers.agent.restore_tester import RestoreTester
@@ -57,6 +59,7 @@ STOP_S = 10.0  # if the launcher has not ended its ranks by then, we kill it
 LOG_FLUSH_S = 5.0  # at shutdown, for storage to accept the last output
 MAX_EARLY_EXITS = 3
 NOTE_CHARACTERS = 4000
+MAX_VARIABLE_NOTES = 5
 
 
 class Ranks:
@@ -90,7 +93,11 @@ class Ranks:
         self._ranks: dict[int, WatchedRank] = {}
         self.variables: dict[int, dict[str, str]] = {}  # that each rank got at its newest start, in addition to the launcher's
         self._secrets = secrets
-        self.mask = Mask(secrets.values.values(), [spec.env[name] for name in exposed(spec.env)])
+        self._node_variables = node_environment(os.environ)  # what the job's ``env`` builds on
+        self.job_variables = Expansion(spec.env, self._node_variables).values  # as the launcher has them
+        self._reported_variables: set[str] = set()
+        with_secrets = expand_for_rank(spec.env, self._node_variables, secrets.values).values
+        self.mask = Mask(secrets.values.values(), [with_secrets[name] for name in exposed(with_secrets)])
         self.remote_logs = None if local_path(spec.storage_url) else RemoteLogs(spec.storage_url, logs)
         self._log_pump = LogPump(
             lambda rank, text: self.notes.append((rank, EventReason.RECORD_INCOMPLETE, text)), self.mask, self.remote_logs
@@ -123,14 +130,20 @@ class Ranks:
         config = messages.LauncherConfig(self.spec.framework, list(self.spec.command), str(cwd), str(self.shm), list(self._secrets.values))
         asked = self.spec.resources
         config = replace(config, nodes=asked.nodes, processes_per_node=asked.processes_per_node, gpus_per_node=asked.gpus_per_node)
-        nccl_file = configures_interface({**os.environ, **self.spec.env}, cwd, in_container=bool(self.runtime.prefix))
-        env = launcher_environment(os.environ, self.spec, self.mark, self._interface, str(self.tmp), self.runtime, nccl_file)
+        self._node_variables = self.runtime.variables_inside(self._launcher_environment({}, cwd)) | {"PWD": str(cwd)}
+        self.job_variables = Expansion(self.spec.env, self._node_variables).values
+        env = self._launcher_environment(self.job_variables, cwd)
         self._link.start(self.runtime, config, env, None if self._early_exits else self.warm)
         self.cwd, self.launcher_variables = cwd, env
         self._never_forked = True
         self.saved = str(saved_folder(cwd))
-        checkpoints, temporary = local_path(self.spec.storage_url), self.spec.env.get("TMPDIR") or str(self.tmp)
+        checkpoints, temporary = local_path(self.spec.storage_url), self.job_variables.get("TMPDIR") or str(self.tmp)
         self._folders = [str(cwd), self.saved, *([str(checkpoints)] if checkpoints else []), temporary, str(self.shm)]
+
+    def _launcher_environment(self, of_job: dict[str, str], cwd: Path) -> dict[str, str]:
+        nccl_file = configures_interface({**os.environ, **of_job}, cwd, in_container=bool(self.runtime.prefix))
+        spec = replace(self.spec, env=of_job)
+        return launcher_environment(os.environ, spec, self.mark, self._interface, str(self.tmp), self.runtime, nccl_file)
 
     def _on_report(self, report: messages.Report) -> None:
         match report:
@@ -300,13 +313,31 @@ class Ranks:
         last_words = LastWords(has_gpus=bool(self.spec.resources.gpus_per_node))
         self._ranks[number] = WatchedRank(report, order, Window(report.recent_times), self.shm, self._folders, last_words)
         log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number), last_words)
-        env = {**self._secrets.values, **rank_environment(self.spec, position, local_rank, order, str(self.shm), self.saved, staged)}
+        spec = replace(self.spec, env=self.job_variables)
+        env = {**self._secrets.values, **rank_environment(spec, position, local_rank, order, str(self.shm), self.saved, staged)}
+        own = self._expand_own_variables(number, env)
+        env |= own
+        self._cold |= bool(own)
         self.variables[number] = env
-        start = messages.StartRank(number, order.generation, env, list(self._secrets.values), list(exposed(self.spec.env)))
+        start = messages.StartRank(number, order.generation, env, list(self._secrets.values), exposed(spec.env | own))
         try:
-            self._link.send(replace(start, arguments=list(order.arguments)), (log,))
+            self._link.send(replace(start, arguments=list(order.arguments), cold=bool(own)), (log,))
         finally:
             os.close(log)
+
+    def _expand_own_variables(self, number: int, of_rank: dict[str, str]) -> dict[str, str]:
+        """Return the part of the job's ``env`` that has other values in this rank than in the launcher."""
+        expansion = expand_for_rank(self.spec.env, self._node_variables, of_rank)
+        own = {name: value for name, value in expansion.values.items() if value != self.job_variables[name]}
+        found = [(EventReason.VARIABLE_IGNORED, text) for text in expansion.problems.values()][:MAX_VARIABLE_NOTES]
+        if own:
+            text = f"env.{min(own)} uses a secret or a variable of the rank, so each rank starts a new interpreter"
+            found.append((EventReason.COLD_START, f"{text}; to start faster, read that in your script instead"))
+        for reason, text in found:
+            if text not in self._reported_variables:
+                self._reported_variables.add(text)
+                self.notes.append((number, reason, text))
+        return confine_variables(own, self.spec.resources.gpus_per_node, os.environ)
 
     async def stop(self, generation: int) -> list[int]:
         """Kill every process of every rank. Returns the pids that did not end, because they are stuck in the kernel."""

@@ -84,7 +84,7 @@ class RestartFiles:
         if self.order.has_state:
             self.guard.hold((), tick, yield_to_recovery)
             return
-        places = set(find_named_places(self._files, (*self._spec.command[1:], *self._spec.env.values())))
+        places = set(find_named_places(self._files, (*self._spec.command[1:], *self._ranks.job_variables.values())))
         if self.watch:
             places.update(one.name for one in self.watch.checkpoints.list_all(tick) if is_below(one.name, OUTSIDE))
         self.guard.hold(places, tick)

@@ -19,6 +19,7 @@ from concurrent import futures
 from functools import cached_property
 from pathlib import Path
 
+from keepstep.client.variables import Expansion
 from keepstep.rank.mask import Mask
 from workers.checkpoint.storage import local_path, open_folder
 from workers.contract.group_spec import GroupSpec
@@ -65,6 +66,11 @@ class Preparation:
     @cached_property
     def cache(self) -> NodeCache:
         return NodeCache.of_this_node()
+
+    @property
+    def job_variables(self) -> dict[str, str]:
+        """The job's expanded ``env``, and its secrets."""
+        return {**Expansion(self.spec.env, {**self.env, **self.secrets}).values, **self.secrets}
 
     def find_parent_url(self) -> str | None:
         """Return the folder of the job that this one retries, unless it is gone, closed to us, or planted. Raises OSError."""

@@ -62,7 +62,8 @@ def prepare_runtime(preparation: Preparation, runtime: RuntimeSpec, is_first: bo
     if runtime.inherits and is_first:
         _report_replaced(preparation, interpreter, folder / f"venv/lib/python{interpreter.minor}/site-packages")
     preparation.log(f"the runtime is {folder / 'venv'}")
-    return Runtime(uv.prefix, str(folder / "venv/bin/python"), _variables(preparation, folder / "venv", runtime, interpreter))
+    python, env = str(folder / "venv/bin/python"), _variables(preparation, folder / "venv", runtime, interpreter)
+    return Runtime((), python, env) if image is None else Runtime(image.prefix, python, env, image.env, image.hidden)
 
 
 def _report_replaced(preparation: Preparation, base: Interpreter, site: Path) -> None:

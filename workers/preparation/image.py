@@ -65,12 +65,14 @@ with open(os.path.join(sys.argv[1], "python.json"), "w") as result:
 class ImagePython(Interpreter):
     """The node cannot see its files. ``described``: the folder of the cache that stands in for them. Its name covers the image's content.
 
-    ``prefix``: runs the rest of the line in a new container."""
+    ``prefix``: runs the rest of the line in a new container. ``env``, ``hidden``: see ``Runtime``."""
 
     described: Path
     search_path: str = field(repr=False)
     programs: tuple[str, ...] = field(repr=False)
     prefix: tuple[str, ...] = field(default=(), repr=False)
+    env: dict[str, str] = field(default_factory=dict, repr=False)
+    hidden: dict[str, str] = field(default_factory=dict, repr=False)
 
     def listing(self) -> list[str]:
         return []  # an image never changes
@@ -105,7 +107,8 @@ def open_image(preparation: Preparation, runtime: RuntimeSpec) -> ImagePython:
         raise CannotPrepare(f"runtime.image: no container can mount {odd[0]}, because that path has a colon or a comma")
     hidden = engines.hidden_variables(preparation.env, variables, [*preparation.spec.env, *preparation.secrets], [*mounts, *inputs])
     container = Container(engine.command(image, path, mounts, _devices(preparation), inputs), env, hidden)
-    return replace(python, prefix=container.prefix(preparation.tmp / ".container.json"))
+    hidden_before_job = engines.hidden_variables(preparation.env, variables, (), [*mounts, *inputs])
+    return replace(python, prefix=container.prefix(preparation.tmp / ".container.json"), env=variables, hidden=hidden_before_job)
 
 
 def _mounts(preparation: Preparation) -> dict[str, bool]:

@@ -60,7 +60,7 @@ def prepare_inputs(preparation: Preparation, is_first: bool) -> None:
 
 def _prepare(preparation: Preparation, given: InputSpec, place: Path, is_first: bool) -> None:
     preparation.begin(f"checking inputs/{given.name}")
-    source = source_of(given, {**preparation.spec.env, **preparation.secrets})
+    source = source_of(given, preparation.job_variables)
     listing = _checked_listing(preparation, given, source)
     if is_first and preparation.spec.first_generation == 0:
         _compare_with_parent(preparation, given, listing)

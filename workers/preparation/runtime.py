@@ -13,11 +13,22 @@ class Runtime:
     """``python``: an absolute path; it must be able to import ``keepstep``. ``env``: added to the node's variables, below the job's own.
 
     ``prefix``: a command that runs the rest of the line. It must pass on open files, and show the node's paths and process ids.
-    Variables belong in ``env``, because a warm start loses those that a prefix sets."""
+    Variables belong in ``env``, because a warm start loses those that a prefix sets.
+
+    ``image_env``: the variables of its image, if it has one. ``hidden``: those of the node that do not reach the container."""
 
     prefix: tuple[str, ...] = ()
     python: str = sys.executable
     env: Mapping[str, str] = field(default_factory=dict)
+    image_env: Mapping[str, str] | None = None
+    hidden: Mapping[str, str] = field(default_factory=dict)
+
+    def variables_inside(self, given: Mapping[str, str]) -> dict[str, str]:
+        """Return the variables that a command sees if we start it with ``given``."""
+        if self.image_env is None:
+            return dict(given)
+        passed = {name: value for name, value in given.items() if self.hidden.get(name) != value}
+        return {**self.image_env, "HOME": given["TMPDIR"], **passed}  # the image's own home is read-only
 
     def command(self, *arguments: str) -> list[str]:
         """Return the command that runs Python with these arguments."""

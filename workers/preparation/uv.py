@@ -79,7 +79,7 @@ class Uv:
     def __init__(self, preparation: Preparation, prefix: tuple[str, ...] = (), cache: str = "uv") -> None:
         self._preparation, self.prefix, self._cache, self.program = preparation, prefix, cache, find_uv_bin()
         self.secrets = dict(sorted(preparation.secrets.items()))
-        self.variables = index_variables(preparation.env, {**preparation.spec.env, **preparation.secrets})
+        self.variables = index_variables(preparation.env, preparation.job_variables)
 
     @property
     def pip_options(self) -> list[str]:

@@ -10,6 +10,7 @@ import threading
 from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from importlib.util import find_spec
 from itertools import groupby
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -49,10 +50,11 @@ def exec_command(
 ) -> None:
     """Run a command or a shell inside a running job, with its Python, variables, GPUs and working directory.
 
-    The command gets a terminal if your input and output are one. Otherwise, Ctrl-C interrupts it, and a second Ctrl-C kills it. When it
-    ends or you leave, KeepStep kills all that it has started. The exit code is the command's, or 2 if KeepStep has an error.
+    The command gets a terminal if your input and output are one, except on Windows. Otherwise, Ctrl-C interrupts it, and a second Ctrl-C
+    kills it. When it ends or you leave, KeepStep kills all that it has started. The exit code is the command's, or 2 if KeepStep has an
+    error.
     """
-    terminal = _window() if os.isatty(0) and sys.stdout.isatty() and not as_json else None
+    terminal = _window() if find_spec("termios") and os.isatty(0) and sys.stdout.isatty() and not as_json else None
     if terminal and re.fullmatch(r"[A-Za-z0-9.+_-]{1,100}", os.environ.get("TERM", "")):
         terminal["term"] = os.environ["TERM"]
     with connect(state_dir).exec(job, command or (), rank, terminal) as running, _attached(running, terminal is not None):

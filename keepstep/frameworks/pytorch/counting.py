@@ -7,7 +7,6 @@ came first counts: the lead. Its optimizer's state tells from which step the scr
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import math
 import os
@@ -172,6 +171,8 @@ def _claim_page() -> StatusPage | None:
     """Return the rank's page for counted steps. None outside of a job, in a study, or while another process of the rank counts."""
     if not (shm := os.environ.get("KEEPSTEP_SHM")) or "KEEPSTEP_TRIAL" in os.environ:
         return None
+    import fcntl  # Windows lacks it
+
     files, rank = NodeFiles(Path(shm)), int(os.environ["KEEPSTEP_RANK"])
     try:
         fcntl.flock(os.open(files.status_page(rank), os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)  # until this process ends

@@ -12,6 +12,7 @@ from functools import lru_cache
 from random import Random
 
 from keepstep.client.commands import SHELL, words
+from keepstep.client.variables import escape_dollars
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_sets import Parameter, Sweep, choices
 from orchestrator.core.spec_values import MAX_TEXT_BYTES
@@ -59,7 +60,8 @@ def member_spec(spec: JobSpec, number: int) -> JobSpec:
 
 def with_values(spec: JobSpec, name: str, own: dict[str, str]) -> JobSpec:
     """Return the spec of a member, without checking it."""
-    changes = {"name": name, "env": spec.env | own, "command": _command(spec.command, own)}
+    literal = {variable: escape_dollars(value) for variable, value in own.items()}  # as in the command
+    changes = {"name": name, "env": spec.env | literal, "command": _command(spec.command, own)}
     return spec.model_copy(update=changes | {"sweep": None, "after": (), "max_cost": None})
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
@@ -42,7 +44,8 @@ def settings(tmp_path: Path) -> Settings:
 
 
 @pytest.fixture
-def busy() -> Iterator[int]:
+def busy(monkeypatch: pytest.MonkeyPatch) -> Iterator[int]:
+    monkeypatch.setattr("orchestrator.adapters.ray.version_check.LIMIT_S", 0.01)  # this port never answers
     with socket.create_server(("127.0.0.1", 0)) as taken:
         yield taken.getsockname()[1]
 
@@ -169,3 +172,25 @@ def test_unix_users_need_a_cluster_with_tls(settings: Settings, busy: int, monke
     monkeypatch.setattr("orchestrator.maintenance.people", lambda _: ([Project("vision", unix_user="bin")], []))
     monkeypatch.setattr("orchestrator.adapters.ray.tls.lacks_tls", lambda _: True)
     assert "does not use TLS" in problems(load(settings.state_dir, port=settings.port, ray_address=f"127.0.0.1:{busy}"))["isolation"]
+
+
+@pytest.mark.cluster
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("is_other", [False, True])
+def test_a_ray_of_another_version_is_named(settings: Settings, monkeypatch: pytest.MonkeyPatch, is_other: bool) -> None:
+    monkeypatch.setenv("RAY_AUTH_MODE", "token")
+    monkeypatch.setenv("RAY_AUTH_TOKEN", "a" * 64)
+    script = f"""
+import ray, sys
+head = ray.init("local", num_cpus=0, object_store_memory=80 << 20, include_dashboard=False)
+if {is_other}:
+    versions = b'{{"ray_version": "2.1.0", "python_version": "3.9.1"}}'
+    ray.experimental.internal_kv._internal_kv_put(b"CLUSTER_METADATA", versions, namespace=b"cluster")
+print(head.address_info["address"], flush=True)
+sys.stdin.read()
+"""
+    with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as head:
+        findings = doctor.examine(load(settings.state_dir, port=settings.port, ray_address=head.stdout.readline().strip()))
+    found = next(finding for finding in findings if finding.name == "cluster")
+    assert ("runs Ray 2.1.0 on Python 3.9.1, but" if is_other else "runs the same Ray") in found.detail
+    assert found.ok is not is_other

@@ -321,3 +321,17 @@ def test_validation_may_share_the_generator_of_training(shm: Path) -> None:
             list(threaded(held_out))
 
     assert samples(None, 10) + samples(10, 24) == samples(None, 24)
+
+
+@pytest.mark.exhaustive
+def test_a_worker_that_is_not_a_fork_reports_its_random_numbers(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KEEPSTEP_SHM", str(shm))
+    run, data = start(shm, 0), StatefulDataLoader(Noisy(draw_number), 4, num_workers=1, multiprocessing_context="forkserver")
+    run.restore(data=data)
+    for _batch in data:
+        run.step()
+    assert "The workers of a loader draw random numbers" in warnings(shm)
+
+
+def draw_number() -> float:
+    return random.random()

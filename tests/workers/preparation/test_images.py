@@ -98,7 +98,7 @@ def node(podman: Podman, tmp_path: Path) -> Iterator[Node]:
 
 
 def in_image(folder: Path, image: str = IMAGE) -> GroupSpec:
-    return led_spec(folder / "job", runtime=RuntimeSpec(image=image, packages=("tool",)), env={"OF_ALL": "job"})
+    return led_spec(folder / "job", runtime=RuntimeSpec(image=image, packages=("tool",)), env={"OF_ALL": "job:$OF_ALL${NODE_FOLDER:-}"})
 
 
 def facts(folder: Path) -> list:
@@ -128,7 +128,7 @@ def test_a_job_recovers_in_its_container_and_leaves_nothing(podman: Podman, tmp_
             assert group.coordinator.group.training, group.coordinator.group
             ranks = group.actors[0].agent.ranks
             await group.until(lambda: ranks.all_training)
-            assert facts(tmp_path)[:3] == [PREFIX, ["image", "node", "job", None, None], True]
+            assert facts(tmp_path)[:3] == [PREFIX, ["image", "node", "job:image", None, None], True]
             assert await asyncio.to_thread(is_seen_training, ranks.pids()[0])
             for generation, victim in enumerate(("rank", "launcher", "the engine's client"), 1):
                 (container,), rank, daemon = podman.containers()[-1:], ranks.pids()[0], facts(tmp_path)[3]

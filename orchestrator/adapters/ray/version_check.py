@@ -1,0 +1,37 @@
+"""Finds out whether a cluster runs our versions of Ray and Python. A process can connect only once, so a new one does it."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+
+from orchestrator.adapters.ray.session import connect
+from orchestrator.errors import Unavailable
+
+LIMIT_S = 60.0
+_VERSIONS = re.compile(r"Ray: (\S+)\s+Python: (\S+)")  # in Ray's error: the cluster's, then ours
+
+
+def find_version_mismatch(address: str) -> str | None:
+    """Return how the cluster at ``address`` differs from this machine; None if it accepts us. Raises Unavailable."""
+    command = [sys.executable, "-P", "-m", __name__, address]
+    try:
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=LIMIT_S, check=False)
+    except subprocess.TimeoutExpired:
+        raise Unavailable(f"ray: no answer within {LIMIT_S:g} s") from None
+    if done.returncode == 0:
+        return None
+    versions = [f"Ray {ray} on Python {python}" for ray, python in _VERSIONS.findall(done.stdout)]
+    if len(versions) != 2:
+        raise Unavailable(" ".join((done.stdout or done.stderr).split())[-300:])
+    return f"{address} runs {versions[0]}, but this machine has {versions[1]}"
+
+
+if __name__ == "__main__":
+    try:
+        connect(sys.argv[1], {})
+    except Exception as error:
+        print(error, flush=True)
+        os._exit(1)  # a thread may still wait for Ray
