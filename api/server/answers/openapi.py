@@ -15,6 +15,7 @@ from pydantic import TypeAdapter
 from typing_extensions import is_typeddict
 
 from keepstep.client import answers
+from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.report import RankPhase, Source
 from orchestrator.core.access import UserRole
 from orchestrator.core.model import NodeState, Wish
@@ -26,7 +27,7 @@ from workers.contract.profiles import ProfileState
 
 ENUMS = (
     AttemptState, CheckLevel, CheckStatus, ConditionStatus, FailureClass, HealthAction, JobState, NodeState, NodeStatus, Outcome,
-    ProfileState, RankPhase, RankState, Severity, Source, UserRole, Wish,
+    ProfileState, ProtectionLevel, RankPhase, RankState, Severity, Source, UserRole, Wish,
 )  # fmt: skip
 _ENUM_NAMES = {frozenset(enum): enum.__name__ for enum in ENUMS}
 _TYPES = {name: kind for name, kind in vars(answers).items() if is_typeddict(kind)}
