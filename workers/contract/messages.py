@@ -235,6 +235,7 @@ class RankReport:
     loaded_step: int | None = None  # if ``counted``: the optimizer's own count before them; None: ``step`` does not follow such a count
     node_gpus: tuple[Identifier, ...] = ()  # only for the first rank of a node: numbers or UUIDs of the job's GPUs there
     protection: ProtectionReport | None = None  # if the rank knows that it has less than snapshots
+    has_resume_arguments: bool = False  # its command got those of ``restart.resume``
     first_update: FirstUpdate | None = None  # only for rank 0, if ``counted``
 
     @property

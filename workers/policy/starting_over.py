@@ -67,13 +67,15 @@ def _warn(group: Group, rank: RankReport, now: float) -> Group:
     if report is None:
         return group
     has_new_optimizer = rank.loaded_step == 0
+    resume = group.spec.restart.resume
+    had_no_checkpoint = resume is not None and bool(resume.args) and not rank.has_resume_arguments
     steps = max(0, (starts.step_before or 0) - starts.first_step)
     lost = f"{steps:,} step{'s' * (steps > 1)}" if steps else "its earlier work"
     if starts.kind is StartKind.STARTED_OVER:
         text = f"started over, so the job lost {lost}"
     elif starts.kind is StartKind.UNVERIFIED and has_new_optimizer:
         text = f"began with a new optimizer. Unless the script has loaded its weights, it started over and lost {lost}"
-    elif starts.kind is StartKind.UNVERIFIED and report.level is ProtectionLevel.NONE:
+    elif starts.kind is StartKind.UNVERIFIED and (report.level is ProtectionLevel.NONE or had_no_checkpoint):
         text = f"may have started over. Unless the script has loaded its own checkpoint, the job lost {lost}"
     else:
         return group

@@ -21,7 +21,7 @@ from workers.policy.restart import decide_group
 from workers.policy.watching import silence
 
 FALLBACK = ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The trainer resumes by itself")
-RESUME = {"resume": ResumePolicy("last.pt")}
+RESUME = {"resume": ResumePolicy("last.pt", ("--resume",))}
 FIRST = FirstUpdate(("all", "constant"), False)
 OTHER = FirstUpdate(("other",), False)
 
@@ -116,7 +116,12 @@ def test_starting_over_needs_no_incident_to_be_noticed() -> None:
     assert "lost 40 steps. Check that the script saves" in warnings(decide(restarted(**RESUME), counted(first_update=FIRST)))[0]
     assert "may have started over" in warnings(decide(new_job(), both(started_at=NOW - 31)))[0]
     assert "lost 40 steps" in warnings(decide(new_job(prior_best_step=40), [rank(n, restored=0, step=1) for n in range(2)]))[0]
-    assert not warnings(decide(restarted(**RESUME), counted(first_update=OTHER)))
+
+
+@pytest.mark.parametrize("has_arguments", [True, False])
+def test_restart_resume_excuses_only_a_start_with_a_checkpoint(has_arguments: bool) -> None:
+    after = decide(restarted(**RESUME), counted(first_update=OTHER, has_resume_arguments=has_arguments))
+    assert len(warnings(after)) == (not has_arguments)
 
 
 def test_a_trainer_that_steps_down_after_each_start_keeps_its_count() -> None:
