@@ -9,9 +9,10 @@ import torch
 import torch.distributed as dist
 
 import keepstep
+from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.frameworks.pytorch.collectives import summarize
 
-device = torch.accelerator.current_accelerator() or torch.device("cpu")
+device = torch.device(accelerator_type() or "cpu")
 groups = {}
 if sys.argv[1] != "keepstep":
     timeout = timedelta(minutes=30) if sys.argv[1] == "impatient" else None
