@@ -1,0 +1,28 @@
+"""KeepStep computes the same place for a shard as PyTorch's private function."""
+
+from __future__ import annotations
+
+from itertools import product
+from typing import NamedTuple
+
+import pytest
+from torch.distributed.tensor import Replicate, Shard
+from torch.distributed.tensor._utils import _compute_local_shape_and_global_offset
+
+from keepstep.frameworks.pytorch.sharded import _box
+
+
+class Mesh(NamedTuple):
+    shape: tuple[int, ...]
+    coordinate: tuple[int, ...]
+
+    def get_coordinate(self) -> list[int]:
+        return list(self.coordinate)
+
+
+@pytest.mark.parametrize("shape", [(1, 2), (4, 7), (12, 6)])
+def test_uneven_nested_and_empty_shards(shape: tuple[int, int]) -> None:
+    for placements in product([Shard(0), Shard(1), Replicate()], repeat=2):
+        for coordinate in product(range(3), range(2)):
+            box = _box(shape, Mesh((3, 2), coordinate), placements)
+            assert (box.shape, box.offset) == _compute_local_shape_and_global_offset(shape, (3, 2), list(coordinate), placements)
