@@ -14,7 +14,6 @@ from typing import Any
 
 from keepstep.compat import call_after_fork
 from keepstep.frameworks.model_files import SOURCES
-from keepstep.frameworks.patching import preceded, replaced
 from keepstep.patches.pytorch import LOADER_GUARD, TORCHSCRIPT_GUARD, WORKER_PICKLES
 from keepstep.snapshot.tree import StateError
 
@@ -68,9 +67,14 @@ def _install_hook() -> None:
 @cache
 def _guard_torchscript() -> None:
     """``torch.load`` passes an archive of TorchScript on to ``torch.jit.load``, which runs it without Python's pickle."""
+
+    def load_guarded(load: Any, *arguments: Any, **options: Any) -> Any:
+        _refuse_if_restricted("TorchScript")
+        return load(*arguments, **options)
+
     jit = sys.modules["torch.jit"]
     TORCHSCRIPT_GUARD.check(jit=jit)
-    TORCHSCRIPT_GUARD.decorate(jit, load=partial(preceded, partial(_refuse_if_restricted, "TorchScript")))
+    TORCHSCRIPT_GUARD.wrap(jit, load=load_guarded)
 
 
 @cache
@@ -86,7 +90,7 @@ def _guard_stateful_loaders() -> None:
         if not _is_imported(loader, loader.next_iter_state):
             return start(loader)
         initialize = partial(_initialize_worker, loader.worker_init_fn)
-        with _set_flag(_starts_imported, True), replaced(loader, worker_init_fn=initialize):
+        with _set_flag(_starts_imported, True), LOADER_GUARD.replace(loader, worker_init_fn=initialize):
             return start(loader)
 
     LOADER_GUARD.wrap(kind, _get_iterator=start_guarded)

@@ -6,8 +6,10 @@ User code sees nothing of the launcher except imported modules. A program that w
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
+import gc
 import json
 import os
 import signal
@@ -77,6 +79,8 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     install_drill_handlers()
     set_library_ranks()
     repeat_failures()
+    if "triton" in sys.modules:  # at exit, it would list the objects that the launcher has frozen as leaks
+        atexit.register(gc.unfreeze)
     sitecustomize.install()
     _draw_seeds()
     if "KEEPSTEP_TRIAL" in os.environ and order.generation == 0:  # trials begin alike, but restart like any job

@@ -25,6 +25,7 @@ from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_whole
 ANSWER_S = 0.5
 STILL_S = 1.0  # NCCL's watchdog notices the end of a collective within 0.1 s
 RECORDERS = ("_dump_nccl_trace_json", "_dump_fr_trace_json")  # a build has some; the last serves gloo and others
+OWN_RECORDERS = ("nccl2", "nccl-lazy")  # backends of newer versions. There, "nccl" means the first
 THREAD = "keepstep-collectives"
 Json = dict[str, Any]
 
@@ -75,7 +76,11 @@ def _answer_all(question: Path, answer: Path) -> None:
 
 def _dumps(entries: bool) -> list[Json]:
     c10d = sys.modules["torch"]._C._distributed_c10d
-    return [json.loads(getattr(c10d, name)(includeCollectives=entries, onlyActive=False)) for name in RECORDERS if hasattr(c10d, name)]
+    recorders = [getattr(c10d, name) for name in RECORDERS if hasattr(c10d, name)]
+    dumps = [dump(includeCollectives=entries, onlyActive=False) for dump in recorders]
+    with contextlib.suppress(AttributeError, TypeError):  # older versions take no backend
+        dumps += [c10d._dump_fr_trace_json(includeCollectives=entries, onlyActive=False, backend=name) for name in OWN_RECORDERS]
+    return list(map(json.loads, dumps))
 
 
 def _read_entries(unfinished: bool) -> Json:

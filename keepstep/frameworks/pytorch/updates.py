@@ -12,7 +12,6 @@ import torch
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-from keepstep.frameworks.patching import preceded
 from keepstep.frameworks.pytorch.flat import is_flattened
 from keepstep.frameworks.registry import Gate
 from keepstep.patches.deepspeed import ENGINE_UPDATES
@@ -30,7 +29,7 @@ def _install_hooks(gate: Gate) -> Iterator[Any]:
     """Install the hooks one by one, and yield a context that removes each."""
     BACKGROUND_COPIES.check(torch=torch)
     before_change = torch.compiler.disable(gate.before_change)
-    changing, freeing = partial(preceded, before_change), partial(_freeing, gate)
+    changing, freeing = partial(_preceded, before_change), partial(_freeing, gate)
     yield register_optimizer_step_pre_hook(_update_hook(before_change))
     yield BACKGROUND_COPIES.decorate(torch.nn.Module, load_state_dict=changing)
     if engine := getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None):
@@ -41,7 +40,7 @@ def _install_hooks(gate: Gate) -> Iterator[Any]:
     yield BACKGROUND_COPIES.replace(torch.Tensor, data=_Property("data", torch.compiler.disable(partial(_before_data, gate))), **aliases)
     yield BACKGROUND_COPIES.decorate(DTensor, to_local=partial(_unwrapping, gate))
     for graph in filter(None, (torch.cuda.CUDAGraph, getattr(torch.accelerator, "Graph", None))):  # it may hold an update, and runs no hook
-        yield BACKGROUND_COPIES.decorate(graph, replay=changing, capture_begin=partial(preceded, gate.before_capture))
+        yield BACKGROUND_COPIES.decorate(graph, replay=changing, capture_begin=partial(_preceded, gate.before_capture))
     yield BACKGROUND_COPIES.decorate(torch.UntypedStorage, resize_=freeing, _share_fd_cpu_=freeing, _share_filename_cpu_=freeing)
     yield BACKGROUND_COPIES.decorate(torch.Tensor, resize_=freeing, resize_as_=freeing)
 
@@ -127,6 +126,17 @@ def _before_use(gate: Gate, owner: Any) -> None:
         storage = owner if isinstance(owner, torch.UntypedStorage) else owner.untyped_storage()
         if storage.device.type != "meta" and (size := storage.nbytes()):
             gate.before_use(storage.data_ptr(), storage.data_ptr() + size)
+
+
+def _preceded(first: Callable[[], None], function: Any) -> Any:
+    """Return a version of ``function`` that calls ``first`` before it."""
+
+    @wraps(function)
+    def call(*args: Any, **options: Any) -> Any:
+        first()
+        return function(*args, **options)
+
+    return call
 
 
 def _freeing(gate: Gate, method: Any) -> Any:
