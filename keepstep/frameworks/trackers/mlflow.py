@@ -4,24 +4,18 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from functools import wraps
 from typing import Any
 
 from keepstep.frameworks.trackers.flushing import FLUSHERS
 from keepstep.frameworks.trackers.identity import is_restart, next_key
+from keepstep.patches.trackers import MLFLOW_RUN
 
 TAG, CHANGED = "keepstep.run", "keepstep.changed."
 _params: dict[str, dict[str, str]] = {}  # from before the restart, by run
 
 
 def hook(module: Any) -> None:
-    client = module.MlflowClient
-    for name, wrapper in {"create_run": _create_run, "log_param": _log_param, "log_batch": _log_batch}.items():
-        setattr(client, name, _method(wrapper, getattr(client, name)))
-
-
-def _method(wrapper: Any, original: Any) -> Any:
-    return wraps(original)(lambda *args, **options: wrapper(original, *args, **options))
+    MLFLOW_RUN.wrap(module.MlflowClient, create_run=_create_run, log_param=_log_param, log_batch=_log_batch)
 
 
 def _create_run(

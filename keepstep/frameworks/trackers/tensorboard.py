@@ -5,13 +5,14 @@ from __future__ import annotations
 import contextlib
 import inspect
 import os
+import socket
 import time
-from functools import wraps
 from typing import Any
 from weakref import WeakSet
 
 from keepstep.frameworks.trackers.flushing import FLUSHERS
 from keepstep.frameworks.trackers.identity import next_key
+from keepstep.patches.trackers import LOGGER_VERSION, TRAINER_FOLDER, WRITER_FOLDER
 
 FLUSH_SECONDS = 1  # a killed rank loses what it has not written, and the default is two minutes
 _writers: WeakSet[Any] = WeakSet()
@@ -19,22 +20,20 @@ _writers: WeakSet[Any] = WeakSet()
 
 def hook_writer(module: Any) -> None:
     """For the SummaryWriter of PyTorch and of tensorboardX."""
-    create = module.SummaryWriter.__init__
+    WRITER_FOLDER.wrap(module.SummaryWriter, __init__=_create_writer)
 
-    @wraps(create)
-    def continued(*args: Any, **options: Any) -> None:
-        call = inspect.signature(create).bind(*args, **options)
-        given = call.arguments
-        folder, comment = given.get("log_dir") or given.get("logdir"), given.get("comment") or ""
-        if not folder and (key := next_key("writer", comment)):
-            given["log_dir"] = os.path.join("runs", key + comment)
-        if "://" not in str(folder):
-            given.setdefault("flush_secs", FLUSH_SECONDS)
-        create(*call.args, **call.kwargs)
-        _writers.add(args[0])
-        FLUSHERS["TensorBoard"] = _flush
 
-    module.SummaryWriter.__init__ = continued
+def _create_writer(create: Any, /, *args: Any, **options: Any) -> None:
+    call = inspect.signature(create).bind(*args, **options)
+    given = call.arguments
+    folder, comment = given.get("log_dir") or given.get("logdir"), given.get("comment") or ""
+    if not folder and (key := next_key("writer", comment)):
+        given["log_dir"] = os.path.join("runs", key + comment)
+    if "://" not in str(folder):
+        given.setdefault("flush_secs", FLUSH_SECONDS)
+    create(*call.args, **call.kwargs)
+    _writers.add(args[0])
+    FLUSHERS["TensorBoard"] = _flush
 
 
 def _flush() -> None:
@@ -44,31 +43,36 @@ def _flush() -> None:
 
 
 def hook_transformers(module: Any) -> None:
-    begin = module.TensorBoardCallback.on_train_begin
+    TRAINER_FOLDER.wrap(module.TensorBoardCallback, on_train_begin=_choose_folder)
 
-    @wraps(begin)
-    def continued(callback: Any, args: Any, *others: Any, **options: Any) -> Any:
-        if getattr(callback, "logging_dir", "") is None and (key := next_key("trainer", args.output_dir)):
-            callback.logging_dir = os.path.join(args.output_dir, "runs", key)
-        return begin(callback, args, *others, **options)
 
-    module.TensorBoardCallback.on_train_begin = continued
+def _choose_folder(begin: Any, callback: Any, args: Any, *others: Any, **options: Any) -> Any:
+    runs = os.path.join(args.output_dir, "runs")
+    if hasattr(callback, "logging_dir"):
+        owner, is_default = callback, callback.logging_dir is None
+    else:  # transformers 4 has already named a folder after the time and the node
+        owner, is_default = args, os.path.dirname(args.logging_dir) == runs and args.logging_dir.endswith(f"_{socket.gethostname()}")
+    if is_default and (key := next_key("trainer", args.output_dir)):
+        owner.logging_dir = os.path.join(runs, key)
+    return begin(callback, args, *others, **options)
 
 
 def hook_lightning(module: Any) -> None:
-    """Keep the number of the version, in a file beside the versions. Lightning's logger inherits from this one of Fabric."""
-    choose = module.TensorBoardLogger.version.fget
+    """For the loggers of Lightning and of Fabric."""
+    LOGGER_VERSION.wrap(module.TensorBoardLogger, _get_next_version=_choose_version)
 
-    def version(logger: Any) -> Any:
-        is_open = getattr(logger, "_version", 0) is None and os.environ.get("KEEPSTEP_RANK") == "0"
-        if is_open and (key := next_key("lightning", logger.root_dir)):
-            files, path = module.get_filesystem(logger.root_dir), os.path.join(logger.root_dir, f".{key}")
-            try:
-                logger._version = int(files.cat_file(path))
-            except (OSError, ValueError):
-                with contextlib.suppress(OSError):  # the logger reports a folder that it cannot write
-                    files.makedirs(logger.root_dir, exist_ok=True)
-                    files.pipe_file(path, str(choose(logger)).encode())
+
+def _choose_version(choose: Any, logger: Any) -> Any:
+    """Keep the number of the version, in a file beside the versions."""
+    from fsspec.core import url_to_fs  # it comes with Lightning
+
+    if os.environ.get("KEEPSTEP_RANK") != "0" or not (key := next_key("lightning", logger.root_dir)):
         return choose(logger)
-
-    module.TensorBoardLogger.version = property(version)
+    files, path = url_to_fs(os.path.join(logger.root_dir, f".{key}"))
+    with contextlib.suppress(OSError, ValueError):
+        return int(files.cat_file(path))
+    version = choose(logger)
+    with contextlib.suppress(OSError):  # the logger reports a folder that it cannot write
+        files.makedirs(logger.root_dir, exist_ok=True)
+        files.pipe_file(path, str(version).encode())
+    return version

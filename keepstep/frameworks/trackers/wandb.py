@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import time
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 
 from keepstep.frameworks.trackers.flushing import FLUSHERS
 from keepstep.frameworks.trackers.identity import is_restart, next_key
+from keepstep.patches.trackers import WANDB_CONFIG, WANDB_RUN
 
 # Seconds between W&B's writes to its file, and between its uploads. Both are 15 by default, and a killed rank loses that much.
 WRITES, UPLOADS = "x_transaction_log_flush_interval", "x_file_stream_transmit_interval"
@@ -16,24 +17,22 @@ INTERVALS = {WRITES: 1, UPLOADS: 5}
 
 
 def hook(wandb: Any) -> None:
-    init = wandb.init
-    for name, seconds in INTERVALS.items():
+    WANDB_RUN.wrap(wandb, init=_continue_run)
+    for name, seconds in INTERVALS.items() if WANDB_RUN.is_on else ():
         if not any(variable.endswith(name[1:].upper()) for variable in os.environ):
             os.environ[f"WANDB_{name.upper()}"] = str(seconds)
 
-    @wraps(init)
-    def continued(*args: Any, **options: Any) -> Any:
-        added = {} if len(args) > 3 else _added(options)  # the fourth is the id
-        run = init(*args, **options | added)
-        if added and is_restart():
-            vars(run.config)["_sanitize"] = partial(_allow_change, run.config)
-        if not run.disabled:
-            FLUSHERS["W&B"] = partial(_wait_for_flush, getattr(run.settings, WRITES if run.offline else UPLOADS, None))
-            if is_restart():
-                print("keepstep: If a rank was killed, W&B may lack its last values. See `keepstep metrics`", flush=True)
-        return run
 
-    wandb.init = continued
+def _continue_run(init: Any, /, *args: Any, **options: Any) -> Any:
+    added = {} if len(args) > 3 else _added(options)  # the fourth is the id
+    run = init(*args, **options | added)
+    if added and is_restart():
+        WANDB_CONFIG.attempt(_unlock_config, run.config)
+    if not run.disabled:
+        FLUSHERS["W&B"] = partial(_wait_for_flush, getattr(run.settings, WRITES if run.offline else UPLOADS, None))
+        if is_restart():
+            print("keepstep: If a rank was killed, W&B may lack its last values. See `keepstep metrics`", flush=True)
+    return run
 
 
 def _wait_for_flush(interval_s: float | None) -> None:
@@ -61,6 +60,11 @@ def _added(options: dict[str, Any]) -> dict[str, str]:
     if options.get("id") or chosen("run_id"):
         return {"resume": "allow"} if is_restart() else {}
     return {"id": key, "resume": "allow"}
+
+
+def _unlock_config(config: Any) -> None:
+    WANDB_CONFIG.check(Config=type(config))
+    vars(config)["_sanitize"] = partial(_allow_change, config)  # setattr would add an entry to the config
 
 
 def _allow_change(config: Any, key: str, val: Any, allow_val_change: bool | None = None) -> Any:

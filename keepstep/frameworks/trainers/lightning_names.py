@@ -1,0 +1,28 @@
+"""Lightning comes under two import names. Each has its own classes, and they may differ in version."""
+
+from __future__ import annotations
+
+import sys
+from importlib import import_module
+from typing import Any
+
+PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+
+
+def callback_bases() -> tuple[type, ...]:
+    """Return the class ``Callback`` of each imported package. If there is none yet, import those that work."""
+    bases, errors = [], []
+    for name in [name for name in PACKAGES if sys.modules.get(name)] or PACKAGES:
+        try:
+            bases.append(import_module(name).Callback)
+        except Exception as error:  # the script may use the other one
+            errors.append(error)
+    if not bases:
+        raise errors[0]
+    return tuple(bases)
+
+
+def callback_class(callback: Any, name: str) -> Any:
+    """Return Lightning's class of this name if the callback is an instance of it, else None."""
+    kinds = (getattr(sys.modules.get(f"{package}.callbacks"), name, ()) for package in PACKAGES)
+    return next((kind for kind in kinds if isinstance(callback, kind)), None)

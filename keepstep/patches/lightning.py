@@ -1,0 +1,22 @@
+"""The patches for Lightning, under both of its import names. Those for its loggers are in ``trackers``."""
+
+from keepstep.patches.patch import Patch
+
+ADD_CALLBACK = Patch("lightning.add_callback", "add its callback to a trainer", {"Trainer": "fit"})
+FIT_LOOP = Patch(
+    "lightning.fit_loop",
+    "take snapshots between two steps, and resume within an epoch",
+    {
+        "Trainer": """save_checkpoint strategy.setup validate_loop.run test_loop.run predict_loop.run _run_sanity_check
+            _signal_connector.register_signal_handlers _checkpoint_connector.resume_start""",
+        "fit_loop": """run setup_data on_run_start on_advance_start on_advance_end on_run_end on_iteration_done epoch_progress
+            max_batches restarting _load_combined_loader_states _restart_stage""",
+        "epoch_loop": "reset on_run_start(data_fetcher) advance(data_fetcher) batch_progress val_loop.run _results.valid_items",
+    },
+)
+UNFREEZING = Patch("lightning.unfreezing", "keep a resumed epoch from unfreezing layers twice", {"BaseFinetuning": "on_train_epoch_start"})
+OWN_RESUME = Patch(
+    "lightning.own_resume",
+    "resume a fit from Lightning's newest checkpoint",
+    {"Trainer": "strategy.save_checkpoint _checkpoint_connector.resume_start"},
+)
