@@ -18,5 +18,5 @@ UNFREEZING = Patch("lightning.unfreezing", "keep a resumed epoch from unfreezing
 OWN_RESUME = Patch(
     "lightning.own_resume",
     "resume a fit from Lightning's newest checkpoint",
-    {"Trainer": "strategy.save_checkpoint _checkpoint_connector.resume_start"},
+    {"Trainer": "strategy.save_checkpoint _checkpoint_connector.resume_start _checkpoint_connector.restore"},
 )

@@ -46,6 +46,20 @@ def test_a_restart_continues_the_run(
     assert len({value.step for value in events.Scalars("train/loss" if library == "transformers" else "loss")}) == 6
 
 
+@pytest.mark.parametrize(
+    ("args", "patches"),
+    [
+        ("plain broken", "wandb.run mlflow.run tensorboard.writer_folder"),
+        ("plain broken_config", "wandb.config"),
+        ("transformers broken", "transformers.tensorboard_folder"),
+        ("lightning broken", "lightning.tensorboard_version"),
+    ],
+)
+def test_training_goes_on_if_a_patch_breaks(warm_trainers: Warm, shm: Path, job: dict[str, str], args: str, patches: str) -> None:
+    warm_trainers.run(shm, 1, f"train_tracked.py {args}", [0], KEEPSTEP_ATTEMPT="2", **job)
+    assert [name for name in patches.split() if f"{name} failed" not in warm_trainers.text(0)] == []
+
+
 def test_a_move_loses_no_value(warm_trainers: Warm, shm: Path, tmp_path: Path, job: dict[str, str]) -> None:
     warm_trainers.run(shm, 1, "train_tracked.py moved", [-9], MLFLOW_ASYNC_LOGGING_BUFFERING_SECONDS="4", **job)
     (run,), (events,), (file,) = MlflowClient().search_runs(["0"]), tmp_path.glob("runs/*"), tmp_path.glob("wandb/offline-run-*/*.wandb")

@@ -46,6 +46,10 @@ HOOKS = {
     "torch.utils.tensorboard.writer": Hook("trackers.tensorboard:hook_writer", _SAME_RUN),
     "tensorboardX.writer": Hook("trackers.tensorboard:hook_writer", _SAME_RUN),
     "transformers.integrations.integration_utils": Hook("trackers.tensorboard:hook_transformers", _SAME_RUN),
+    "lightning.pytorch.loggers.csv_logs": Hook("trackers.lightning_csv:hook", _SAME_RUN),
+    "pytorch_lightning.loggers.csv_logs": Hook("trackers.lightning_csv:hook", _SAME_RUN),
+    "lightning.pytorch.loggers.tensorboard": Hook("trackers.tensorboard:hook_lightning", _SAME_RUN),
+    "pytorch_lightning.loggers.tensorboard": Hook("trackers.tensorboard:hook_lightning", _SAME_RUN),
     "lightning.fabric.loggers.tensorboard": Hook("trackers.tensorboard:hook_lightning", _SAME_RUN),
     "lightning_fabric.loggers.tensorboard": Hook("trackers.tensorboard:hook_lightning", _SAME_RUN),
 }

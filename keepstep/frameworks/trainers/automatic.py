@@ -9,8 +9,11 @@ from functools import wraps
 from typing import Any
 from weakref import WeakSet
 
+from keepstep.patches.lightning import ADD_CALLBACK
+
 _HOLDS_TRAINER = "holds_trainer"  # name of the attached state
 _added: WeakSet[Any] = WeakSet()
+_fitting: list[Any] = []  # the Lightning trainer that is inside ``fit``
 
 
 def hook_transformers(module: Any) -> None:
@@ -20,16 +23,25 @@ def hook_transformers(module: Any) -> None:
 
 
 def hook_lightning(module: Any) -> None:
-    original = module.Trainer.fit
+    ADD_CALLBACK.wrap(module.Trainer, fit=_fit_with_callback)
 
-    @wraps(original)
-    def fit(self: Any, *args: Any, **options: Any) -> Any:
-        from keepstep.lightning import KeepStep
 
-        self.callbacks = with_one(KeepStep, self.callbacks)  # Lightning replaces it if configure_callbacks returns one
-        return original(self, *args, **options)
+def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) -> Any:
+    from keepstep.lightning import KeepStep
 
-    module.Trainer.fit = fit
+    if _fitting:  # a fit inside another one is part of that one's step
+        return fit(trainer, *args, **options)
+    trainer.callbacks = with_one(KeepStep, trainer.callbacks)  # Lightning replaces it if configure_callbacks returns one
+    _fitting.append(trainer)
+    try:
+        return fit(trainer, *args, **options)
+    finally:
+        _fitting.clear()
+
+
+def is_added(callback: Any) -> bool:
+    """Return whether KeepStep has added this callback, and not the script."""
+    return callback in _added
 
 
 def is_left_to_script() -> bool:

@@ -6,8 +6,6 @@ from pathlib import Path
 from pickle import UnpicklingError
 from zipfile import is_zipfile
 
-from torch.distributed.checkpoint import FileSystemReader
-
 
 def is_intact(path: Path, ranks: int) -> bool:
     """Whether this node sees the whole checkpoint: one file, or a folder from DeepSpeed or FSDP."""
@@ -21,6 +19,8 @@ def is_intact(path: Path, ranks: int) -> bool:
 
 
 def _has_all_shards(path: Path) -> bool:
+    from torch.distributed.checkpoint import FileSystemReader  # the fallback must also load with a torch that lacks it
+
     try:
         pieces = FileSystemReader(path).read_metadata().storage_data.values()
         sizes = {file.name: file.stat().st_size for file in path.iterdir()}

@@ -102,4 +102,8 @@ def lightning(net):
     trainer.fit(module, torch.utils.data.DataLoader(ROWS))
 
 
+if "broken" in OPTIONS:  # each patch that asks for a key now fails
+    sys.modules["keepstep.frameworks.trackers.identity"]._opened = None
+if "broken_config" in OPTIONS:
+    sys.modules["keepstep.patches.trackers"].WANDB_CONFIG.needs["Config"] += " renamed"
 globals()[LIBRARY](Net(1, 1))

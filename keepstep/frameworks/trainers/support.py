@@ -1,0 +1,1 @@
+from keepstep.frameworks.trainers.training import TrainerPatches, Unsupported, in_job
