@@ -5,7 +5,6 @@ A fit that it cannot snapshot trains as it would alone, and resumes from Lightni
 
 from __future__ import annotations
 
-from importlib import import_module
 from typing import Any
 
 from keepstep.frameworks.trainers.automatic import is_added, is_left_to_script
@@ -18,9 +17,8 @@ from keepstep.rank.progress import PROGRESS
 _UPGRADE = "Use Lightning 2.5 or newer with torch 2.6 or newer, and the newest KeepStep"
 _import_error = ""
 try:
-    import_module("keepstep.frameworks.pytorch.adapter")
     from keepstep.frameworks.trainers.lightning_fit import SnapshotFit
-except Exception as error:  # they need far more of torch than the fallback does
+except Exception as error:  # it needs far more of torch than the fallback does
     _import_error = repr(error)
 
 
@@ -54,10 +52,6 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
 
     def _is_scripts_own(self) -> bool:
         return is_added(self) and is_left_to_script()
-
-    def on_fit_start(self, *_: Any) -> None:
-        if self._fallback is not None:
-            self._fallback.reload_after_search()
 
     def on_train_start(self, *_: Any) -> None:
         if self._fallback is not None and self._fit is None and not self._is_scripts_own():

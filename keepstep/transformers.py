@@ -20,15 +20,8 @@ from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.frameworks.pytorch.wrapping import unwrap
 from keepstep.frameworks.trainers.automatic import is_left_to_script
 from keepstep.frameworks.trainers.replay import private_worker_seeds
-from keepstep.frameworks.trainers.training import (
-    TrainerPatches,
-    Training,
-    Unsupported,
-    check_support,
-    has_saved_state,
-    in_job,
-    replaces_checkpoint,
-)
+from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported, in_job
+from keepstep.frameworks.trainers.training import Training, check_support, has_saved_state, replaces_checkpoint
 from keepstep.frameworks.trainers.transformers_entry import UPGRADE, has_script_restored, install
 from keepstep.frameworks.trainers.transformers_fallback import OwnCheckpoints
 from keepstep.frameworks.trainers.transformers_loop import LoopPosition, TrainerLoop

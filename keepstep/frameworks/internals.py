@@ -17,20 +17,10 @@ INTERNALS: dict[str, dict[str, str]] = {
     "torchdata": {
         "module": "try_to_deserialize",
     },
-    "lightning": {
-        "Trainer": """_run_sanity_check _signal_connector.register_signal_handlers _logger_connector._callback_metrics
-            _checkpoint_connector.resume_start""",
-        "_FitLoop": """run setup_data on_run_start on_advance_start on_advance_end on_run_end on_iteration_done epoch_progress
-            _load_combined_loader_states _combined_loader _data_fetcher _should_accumulate _restarting _restart_stage""",
-        "_TrainingEpochLoop": "reset on_run_start advance batch_progress val_loop.run _results.valid_items",
-    },
 }
 # Names that an object has only at times, so ``require`` cannot check them. ``make test-all`` looks for them in these source files.
 OPTIONAL = {
     "datasets/fingerprint.py": "fingerprint_rng",
-    "lightning/fabric/loggers/tensorboard.py": "self._version",
-    "transformers/integrations/integration_utils.py": "self.logging_dir",
-    "wandb/sdk/wandb_config.py": "self._sanitize",
 }
 
 

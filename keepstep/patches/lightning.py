@@ -15,6 +15,12 @@ FIT_LOOP = Patch(
     },
 )
 UNFREEZING = Patch("lightning.unfreezing", "keep a resumed epoch from unfreezing layers twice", {"BaseFinetuning": "on_train_epoch_start"})
+ATTRIBUTES = Patch(
+    "lightning.attributes",
+    "tell the script's attributes from those that Lightning manages",
+    {"lightning/pytorch/core/mixins/hparams_mixin.py": "_hparams", "Trainer": "_last_val_time"},  # 2.5 lacks the last one
+)
+SEARCH = Patch("lightning.search", "tell the steps of a finder from those of the training", {"Callback": "on_fit_start"})
 OWN_RESUME = Patch(
     "lightning.own_resume",
     "resume a fit from Lightning's newest checkpoint",

@@ -3,7 +3,9 @@
 from keepstep.patches.patch import Patch
 
 WANDB_RUN = Patch("wandb.run", "continue the W&B run after a restart", {"module": "init"}, optional=True)
-WANDB_CONFIG = Patch("wandb.config", "let a restart change the config of its W&B run", {"Config": "_sanitize(key, val, allow_val_change)"}, optional=True)
+WANDB_CONFIG = Patch(
+    "wandb.config", "let a restart change the config of its W&B run", {"Config": "_sanitize(key, val, allow_val_change)"}, optional=True
+)
 MLFLOW_RUN = Patch(
     "mlflow.run", "continue the MLflow run after a restart", {"MlflowClient": "create_run log_param log_batch"}, optional=True
 )
@@ -13,7 +15,7 @@ WRITER_FOLDER = Patch(
 TRAINER_FOLDER = Patch(
     "transformers.tensorboard_folder",
     "keep the Trainer's folder for TensorBoard after a restart",
-    {"TensorBoardCallback": "on_train_begin"},
+    {"TensorBoardCallback": "on_train_begin", "transformers/integrations/integration_utils.py": "logging_dir"},
     optional=True,
 )
 LOGGER_VERSION = Patch(

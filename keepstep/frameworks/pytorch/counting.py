@@ -15,6 +15,7 @@ import sys
 import time
 import weakref
 from collections import Counter, deque
+from collections.abc import Iterator
 from dataclasses import asdict
 from functools import cache
 from pathlib import Path
@@ -53,6 +54,16 @@ def count_steps() -> None:
 
 def stop_counting() -> None:
     _hooks.close()
+
+
+@contextlib.contextmanager
+def pause_counting() -> Iterator[None]:
+    """Ignore updates that the script will undo, such as those of a search for the learning rate."""
+    was_off, _counter._is_off = _counter._is_off, True
+    try:
+        yield
+    finally:
+        _counter._is_off = was_off
 
 
 class _StepCounter:

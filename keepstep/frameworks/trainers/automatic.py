@@ -5,7 +5,6 @@ The hooks run in the middle of the library's import, so they import our callback
 
 from __future__ import annotations
 
-from functools import wraps
 from typing import Any
 from weakref import WeakSet
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from contextlib import nullcontext
 from dataclasses import asdict, dataclass
 from functools import partial
 from inspect import signature
@@ -16,14 +17,15 @@ from typing import Any
 
 from fsspec.core import url_to_fs
 
+from keepstep.frameworks.trackers.identity import is_restart
 from keepstep.frameworks.trackers.lightning_csv import LogPositions, log_positions, rewind_logs
 from keepstep.frameworks.trainers.lightning_files import is_intact
+from keepstep.frameworks.trainers.lightning_names import FINDERS, callback_class
 from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported, next_training_key
-from keepstep.patches.lightning import OWN_RESUME
+from keepstep.patches.lightning import OWN_RESUME, SEARCH
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.rank.protection import step_down
-from keepstep.frameworks.trackers.identity import is_restart
 
 
 @dataclass
@@ -53,6 +55,9 @@ class CheckpointFit:
 
     def take_over(self, refusal: Unsupported) -> None:
         self.refusal = refusal
+        for callback in self._trainer.callbacks:
+            if any(callback_class(callback, name) for name in FINDERS):
+                self._patches.wrap(SEARCH, callback, on_fit_start=self._search)
         try:
             OWN_RESUME.check(Trainer=self._trainer)
         except PatchMismatch as mismatch:
@@ -73,9 +78,11 @@ class CheckpointFit:
         else:
             step_down(ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, self.refusal.reason, self.refusal.remedy))
 
-    def reload_after_search(self) -> None:
-        """Load the checkpoint again if a finder has loaded its own one since. Lightning would begin at epoch 0."""
-        if self._resumed and self._reads > 1:
+    def _search(self, search: Any, *args: Any) -> None:
+        counting = sys.modules.get("keepstep.frameworks.pytorch.counting")
+        with counting.pause_counting() if counting else nullcontext():
+            search(*args)
+        if self._resumed and self._reads > 1:  # the finder's checkpoint has displaced ours, so Lightning would begin at epoch 0
             self._reads = 0
             self._trainer._checkpoint_connector.restore(self._resumed.path)
 

@@ -19,21 +19,20 @@ from keepstep.frameworks.pytorch.engine import has_open_window
 from keepstep.frameworks.pytorch.wrapping import is_engine
 from keepstep.frameworks.trackers.lightning_csv import log_positions, rewind_logs
 from keepstep.frameworks.trainers.lightning_callbacks import CallbackState, find_callback_states
-from keepstep.frameworks.trainers.lightning_files import is_intact
-from keepstep.frameworks.trainers.lightning_names import callback_class
-from keepstep.frameworks.trainers.replay import idle_loaders, private_worker_seeds
-from keepstep.frameworks.trainers.training import Modes, Training, replaces_checkpoint
-from keepstep.patches.lightning import FIT_LOOP
-from keepstep.patches.data import WORKER_SEEDS
 from keepstep.frameworks.trainers.lightning_fallback import CheckpointFit
+from keepstep.frameworks.trainers.lightning_files import is_intact
+from keepstep.frameworks.trainers.lightning_names import FINDERS, callback_class
+from keepstep.frameworks.trainers.replay import idle_loaders, private_worker_seeds
 from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported
-from keepstep.snapshot.admission import NoRoomForSnapshots
+from keepstep.frameworks.trainers.training import Modes, Training, replaces_checkpoint
+from keepstep.patches.data import WORKER_SEEDS
+from keepstep.patches.lightning import FIT_LOOP
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
+from keepstep.snapshot.admission import NoRoomForSnapshots
 from keepstep.snapshot.tree import StateError, is_torch
 
 _MODEL_PATHS = ("best_model_path", "kth_best_model_path", "last_model_path")  # in the state of a ModelCheckpoint
-_UNSUPPORTED = ("LearningRateFinder", "BatchSizeFinder")  # they run the training loop inside the training
 
 
 def _loads_elsewhere(owner: Any) -> bool:
@@ -62,7 +61,7 @@ class SnapshotFit(Training):
         WORKER_SEEDS.check(DataLoader=DataLoader)
         self.trainer, self.loop, self.epoch_loop = trainer, trainer.fit_loop, trainer.fit_loop.epoch_loop
         module = trainer.lightning_module
-        unsupported = {name: self._has_callback(name) for name in _UNSUPPORTED}
+        unsupported = {name: self._has_callback(name) for name in FINDERS}
         unsupported["training_step(dataloader_iter)"] = "dataloader_iter" in signature(module.training_step).parameters
         super().__init__(trainer.world_size, "Pass devices=<processes_per_node>, num_nodes=<nodes> and strategy='ddp'", unsupported)
         self._parts, self._patches, self._fallback, self._is_scripts_own = parts, patches, fallback, is_scripts_own

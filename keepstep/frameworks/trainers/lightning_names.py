@@ -7,6 +7,7 @@ from importlib import import_module
 from typing import Any
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+FINDERS = ("LearningRateFinder", "BatchSizeFinder")  # these callbacks run the training loop for a search, and then undo it
 
 
 def callback_bases() -> tuple[type, ...]:

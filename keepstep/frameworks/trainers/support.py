@@ -1,1 +1,48 @@
-from keepstep.frameworks.trainers.training import TrainerPatches, Unsupported, in_job
+"""What a trainer's snapshots and its fallback share. It imports no framework, so it loads with any version."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+from keepstep.patches.patch import Patch
+from keepstep.protocol.rank_config import read_environment
+from keepstep.snapshot.tree import StateError
+from keepstep.stages.caller import find_caller
+
+_trainings: Counter[str] = Counter()  # by their place in the script
+
+
+def next_training_key() -> str:
+    """Return a name for this job's training that is about to begin. It is the same after a restart, even if the script skips others."""
+    key = find_caller().key
+    place = f"{key.job}/{key.command}/{key.place}/{key.loops}"
+    _trainings[place] += 1
+    return f"{place}/{_trainings[place]}"
+
+
+def in_job() -> bool:
+    return read_environment().shm is not None
+
+
+class Unsupported(StateError):
+    """KeepStep cannot snapshot this training. A callback catches this and PatchMismatch, and calls ``step_down``."""
+
+    def __init__(self, reason: str, remedy: str) -> None:
+        super().__init__(f"{reason}. {remedy}")
+        self.reason, self.remedy = reason, remedy
+
+
+class TrainerPatches(ExitStack):
+    """The wrappers of one training. They outlast it, for later evaluations, until the same trainer gets new ``TrainerPatches``."""
+
+    def __init__(self, trainer: Any) -> None:
+        super().__init__()
+        if earlier := vars(trainer).get("keepstep_patches"):
+            earlier.close()
+        trainer.keepstep_patches = self
+
+    def wrap(self, patch: Patch, owner: Any, /, **wrappers: Callable[..., Any]) -> None:
+        self.enter_context(patch.wrap(owner, **wrappers))

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
-from functools import partial
 from itertools import islice
 from numbers import Real
 from types import SimpleNamespace
@@ -21,7 +19,7 @@ from keepstep.frameworks.attributes.tracking import Attributes, by_class
 from keepstep.frameworks.pytorch.adapter import check_torch
 from keepstep.frameworks.pytorch.wrapping import ddp_modules
 from keepstep.frameworks.trainers.replay import DataPosition, warn_lost
-from keepstep.patches.patch import Patch
+from keepstep.frameworks.trainers.support import Unsupported
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.claim import find_other_launcher
 from keepstep.run import current_or_start
@@ -33,10 +31,6 @@ _WRONGLY_SKIPPED = (
     "Give each training a name with the variable KEEPSTEP_STAGE"
 )
 _skipped: list[object] = []  # the checkpoint that the next restore must replace
-
-
-def in_job() -> bool:
-    return read_environment().shm is not None
 
 
 def has_saved_state() -> bool:
@@ -56,14 +50,6 @@ def replaces_checkpoint(checkpoint: object) -> bool:
     return bool(_skipped)
 
 
-class Unsupported(StateError):
-    """KeepStep cannot snapshot this training. A callback catches this and PatchMismatch, and calls ``step_down``."""
-
-    def __init__(self, reason: str, remedy: str) -> None:
-        super().__init__(f"{reason}. {remedy}")
-        self.reason, self.remedy = reason, remedy
-
-
 def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
     """Raise Unsupported if the trainer's ``world_size`` is not the job's, or if a value in ``unsupported`` is true."""
     check_torch()
@@ -74,32 +60,6 @@ def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) 
         raise Unsupported(f"The job has {ranks} ranks, but the trainer uses {world_size}", remedy)
     if used := [name for name, value in unsupported.items() if value]:
         raise Unsupported(f"KeepStep cannot resume {used[0]} from a snapshot", f"Train without {used[0]}")
-
-
-class TrainerPatches(ExitStack):
-    """The wrappers of one training. They outlast it, for later evaluations, until the same trainer gets new ``TrainerPatches``."""
-
-    def __init__(self, trainer: Any) -> None:
-        super().__init__()
-        if earlier := vars(trainer).get("keepstep_patches"):
-            earlier.close()
-        trainer.keepstep_patches = self
-
-    def wrap(self, patch: Patch, owner: Any, /, **wrappers: Callable[..., Any]) -> None:
-        self.enter_context(patch.wrap(owner, **wrappers))
-
-
-class _Wrapped(partial[Any]):
-    """A method that ``wrap`` has replaced."""
-
-
-def wrap(owner: Any, **wrappers: Callable[..., Any]) -> None:
-    """Replace methods of one object. Each wrapper gets the original method as its first argument.
-
-    The wrappers replace those of an earlier training. New code uses ``TrainerPatches``."""
-    for name, wrapper in wrappers.items():
-        method = getattr(owner, name)
-        setattr(owner, name, _Wrapped(wrapper, method.args[-1] if isinstance(method, _Wrapped) else method))
 
 
 class Modes:

@@ -10,7 +10,6 @@ import json
 import os
 import re
 import struct
-from collections import Counter
 from contextlib import ExitStack, suppress
 from functools import cache
 from hashlib import blake2b
@@ -21,16 +20,15 @@ from zipfile import is_zipfile
 import torch
 import torch.distributed as dist
 
+from keepstep.frameworks.trainers.support import next_training_key
 from keepstep.patches.transformers import OWN_CHECKPOINTS
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.rank.protection import step_down
-from keepstep.stages.caller import find_caller
 
 _STATE_FILE = "trainer_state.json"  # the first rank writes it last
 _MARK = ".keepstep-"  # followed by the name of a training
 _CHECKPOINT = re.compile(r"checkpoint-(\d+)")
 _LAST_PRIORITY = 1000  # among the ways in which torch.load finds a device
-_calls = Counter[tuple[str, ...]]()  # of ``train``, by their place in the script
 
 
 class OwnCheckpoints:
@@ -45,10 +43,7 @@ class OwnCheckpoints:
         self._trainer, self._call = trainer, call
         self._folder = Path(trainer.args.output_dir)
         self._is_search = getattr(trainer, "hp_search_backend", None) is not None
-        key = find_caller().key
-        place = (key.job, key.command, key.place, key.loops)
-        _calls[place] += 1
-        self._mark = _MARK + _digest((place, _calls[place]))
+        self._mark = _MARK + _digest(next_training_key())
 
     def choose(self, wanted: Any) -> Any:
         """Return the value for ``resume_from_checkpoint``, in place of the script's. All ranks must call it."""

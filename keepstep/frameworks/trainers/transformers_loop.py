@@ -18,7 +18,7 @@ from typing import Any, Protocol
 from transformers import trainer as library
 from transformers.trainer_utils import has_length
 
-from keepstep.frameworks.trainers.training import TrainerPatches
+from keepstep.frameworks.trainers.support import TrainerPatches
 from keepstep.patches.transformers import EPOCH_METHOD, LOOP
 
 

@@ -165,6 +165,7 @@ def with_lightning():
     folder = os.environ["OUT"] if "own_resume" in options else None
     best = L.callbacks.ModelCheckpoint(folder, monitor="val_loss", mode="max" if WORSENS else "min", save_last=True)
     early = L.callbacks.EarlyStopping("val_loss", min_delta=100, patience=PATIENCE)
+    finder = L.callbacks.LearningRateFinder(num_training_steps=2, update_attr=False)
     trainer = L.Trainer(
         accelerator="cpu",
         devices=1 if "one_device" in options else RANKS,
@@ -176,7 +177,7 @@ def with_lightning():
         plugins=[L.plugins.MixedPrecision("16-mixed", "cpu", scaler)] if scaler else [],
         default_root_dir=os.environ["OUT"],
         logger=L.loggers.CSVLogger(os.environ["OUT"]),
-        callbacks=[keepstep.lightning.KeepStep(**PARTS), best, early, *[L.callbacks.LearningRateFinder()] * ("finder" in options)],
+        callbacks=[keepstep.lightning.KeepStep(**PARTS), best, early, *[finder] * ("finder" in options)],
     )
     if "no_line" in options:
         del trainer.callbacks[0]
