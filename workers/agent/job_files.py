@@ -31,7 +31,7 @@ from workers.system.processes import group_processes, inodes_being_written
 LOGS_S, FILES_S = 2.0, 5.0  # between copies while ranks run
 WATCH_S = 0.5  # between looks at the script's own checkpoints, and at the files that a restart may overwrite
 WATCH_SHARE = 0.2  # of the time, at most
-QUICK_S = 0.25  # the longest that a recovery from KeepStep's state waits for copies
+QUICK_S = 0.1  # the longest that a recovery from KeepStep's state waits for copies
 STALL_S = 20.0  # without progress, while ranks wait for their restart
 PATIENT_STALL_S = 120.0  # the same when no rank waits
 STORE_PAUSES_S = (1.0, 4.0, 15.0, 60.0)  # between attempts to store outputs; if all fail, the ranks have to run again

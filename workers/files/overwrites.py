@@ -25,19 +25,20 @@ HELD = "held"
 MAX_FILES = 2000
 MAX_SEARCHED = 100_000  # files below one folder
 MAX_SEARCHED_OUTSIDE = 5000  # such a folder may be a dataset
-QUICK_BYTES, QUICK_FILES = 16 << 20, 50  # even a fast recovery waits for these
+QUICK_BYTES = 16 << 20  # even a fast recovery waits for these
+SMALL_BYTES = 1 << 20  # up to this size, the newest file is copied first, because it is most likely a log
 TAIL_BYTES = 1 << 20  # compared while ranks run, because a log changes all the time
 Say = Callable[[str, EventReason], None]
 
 
 def select_newest(files: Mapping[str, os.stat_result], room: int) -> list[str]:
-    """Return the newest files that fit into ``room`` bytes, the smallest first. PURE."""
+    """Return the newest files that fit into ``room`` bytes, the small ones first. PURE."""
     chosen: list[str] = []
     for name in sorted(files, key=lambda name: -files[name].st_mtime_ns):
         if files[name].st_size <= room and len(chosen) < MAX_FILES:
             chosen.append(name)
             room -= files[name].st_size
-    return sorted(chosen, key=lambda name: files[name].st_size)
+    return sorted(chosen, key=lambda name: max(SMALL_BYTES, files[name].st_size))
 
 
 def find_named_places(files: ScriptFiles, words: Iterable[str]) -> Iterator[str]:
@@ -66,9 +67,9 @@ class OverwriteGuard:
         chosen = self._select(written, held)
         self.has_copies = bool(chosen or held)
         missed, copied_bytes = [], 0
-        for number, name in enumerate(name for name in chosen if not _is_same(held.get(name), written[name])):
+        for name in (name for name in chosen if not _is_same(held.get(name), written[name])):
             copied_bytes += written[name].st_size
-            if copied_bytes > QUICK_BYTES or number >= QUICK_FILES:
+            if copied_bytes > QUICK_BYTES:
                 before_slow_copy()
             try:
                 self._copy(name, written[name], held.get(name), tick)

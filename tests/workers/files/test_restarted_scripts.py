@@ -16,6 +16,7 @@ from orchestrator.jobs.files import JobFiles
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group
+from workers.agent import job_files
 from workers.agent.working_dir import home_of
 from workers.checkpoint.storage import open_folder
 from workers.contract.group_spec import ResumePolicy
@@ -134,3 +135,18 @@ os.mkdir("out"), os.symlink("../scores.csv", "out/scores"), os.symlink("/etc/pas
     assert jobs.download("outputs/all/scores") == b"from 1"
     assert "FilesKept" in jobs.events
     assert "the outputs lack out/users" in jobs.events
+
+
+def test_a_job_with_snapshots_gets_no_arguments_and_keeps_its_log(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_files, "QUICK_S", 60.0)  # for a busy machine
+    script = """
+import keepstep
+assert not sys.argv[1:]
+Path("state").write_text(f"from {generation}")
+run = keepstep.start()
+state = run.restore(state={"w": 1}).state
+run.step(state=state)
+generation or kill()
+"""
+    assert jobs.run(script, CONTINUE) is Outcome.SUCCEEDED, jobs.events
+    assert jobs.download("kept/before-generation-1/work/state") == b"from 0"
