@@ -19,10 +19,13 @@ import tensorflow as tf
 from keepstep.data import Batches
 from keepstep.frameworks.attributes.tracking import Attributes, by_class
 from keepstep.frameworks.plain import refuse_keras_backend
-from keepstep.frameworks.tensorflow import legacy_keras
+from keepstep.frameworks.tensorflow import keras_fit, legacy_keras
+from keepstep.frameworks.tensorflow.keras_backup import fit_with_backups
+from keepstep.frameworks.tensorflow.keras_call import FitCall
 from keepstep.frameworks.tensorflow.keras_input import batches_of_fit, fetch_in_graph
 from keepstep.frameworks.tensorflow.keras_timing import fetch_timer
 from keepstep.frameworks.tensorflow.keras_variables import assign, values_of
+from keepstep.protocol.protection import ProtectionReport
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
 from keepstep.run import Run
@@ -38,6 +41,10 @@ _LOST_DATA = (
     "The Batches of this fit are not saved, so every epoch has the same order and a restart repeats data. "
     "Pass data=data to run.restore if you call it, otherwise to the first KeepStep callback"
 )
+_INEXACT = (
+    "KeepStep cannot save the position in the data of this fit. A restart keeps the weights, but begins the epoch again, with other "
+    "random numbers. For an exact resume, use keepstep.data.Batches and the callback, as in docs/tutorial/tensorflow.md"
+)
 _LATE_PART = (
     "This callback cannot add {name} to the saved state, so a restart loses it. "
     "Pass it to run.restore if you call it, otherwise to the first KeepStep callback"
@@ -50,6 +57,7 @@ class _Fits:
 
     finished: list[Any] = field(default_factory=list)  # the callback state of each
     restored: bool = False  # the callback has called ``run.restore``, not the script
+    is_automatic: bool = False  # KeepStep has added that callback
 
 
 def _fits_of(run: Run) -> _Fits:
@@ -70,9 +78,10 @@ class KeepStep(_Callback):
     After ``fit``, ``skipped`` is true if the job had already reached a later fit, or was stopped in an earlier one.
     """
 
+    is_automatic = False
+
     def __init__(self, run: Run, **parts: Any) -> None:
         super().__init__()
-        refuse_keras_backend("KeepStep callback")
         self._run = run
         self._named = parts
         self._data: Batches | None = None
@@ -103,24 +112,47 @@ class KeepStep(_Callback):
         others = [callback for callback in self._list.callbacks if callback is not self and not isinstance(callback, _First)]
         self._list.callbacks = self._all = [_First(self), *others, self]
 
+    def fit_without_snapshots(self, call: FitCall, obstacle: ProtectionReport) -> Any:
+        """Run a fit that this callback cannot follow. Raises StateError if a restart would lose a part that the script has named."""
+        parts = [part for name, part in self._named.items() if name != "elastic"]
+        if self._run._session.stage.restored or not all(isinstance(part, Batches) for part in parts):
+            raise StateError(f"fit: {obstacle.reason}, so KeepStep cannot save the parts that you named. {obstacle.remedy}")
+
+        def move_to_epoch(epoch: int, logs: Any) -> None:  # no step moves them
+            for data in parts:
+                data.load_state_dict(data.state_dict() | {"epoch": epoch, "sample": 0})
+
+        others = [callback for callback in call.callbacks if callback is not self]
+        call.arguments["callbacks"] = [*others, call.package.callbacks.LambdaCallback(on_epoch_begin=move_to_epoch)]
+        return fit_with_backups(call, obstacle)
+
     # -- the beginning
+
+    def begins_stage(self, model: Any) -> bool:
+        """Return whether a fit of this model gets a state of its own. That of a new model does, such as in the next fold."""
+        fits = _fits_of(self._run)
+        if fits.restored:
+            return model not in _trained or fits.is_automatic != self.is_automatic
+        return not self._run._session.stage.restored
 
     def begin(self) -> None:
         """Restore the state and find where to resume, before any other callback learns that training begins."""
+        refuse_keras_backend("KeepStep callback")
         executions = int(tf.convert_to_tensor(getattr(self.model, "steps_per_execution", 1)))  # a variable in tf_keras
         if executions != 1:
             raise StateError(f"steps_per_execution is {executions}, but KeepStep counts every step. Set it to 1 in model.compile")
-        run, source = self._run, batches_of_fit(self.model)
-        if _fits_of(run).restored and self.model not in _trained:  # a new model, such as that of the next fold
-            run._session.end_stage()
-        fresh = not run._session.stage.restored
+        run, fresh = self._run, self.begins_stage(self.model)
+        source = None if self.is_automatic else batches_of_fit(self.model)
         if fresh:
+            run._session.end_stage()
             run.restore(model=self.model, **self._named)
-            _fits_of(run).restored = True
+            run._session.stage.memory["fits"] = _Fits(restored=True, is_automatic=self.is_automatic)
             _trained.add(self.model)
         self._warn_about_unsaved(source)
         stage = run._session.stage
         self._data = next((part for part in stage.parts.values() if isinstance(part, Batches) and source in (None, part)), None)
+        if source is None and self._data is None and run._session.environment.shm:
+            run._session.warn(EventReason.STATE_NOT_SAVED, _INEXACT, _INEXACT)
         if source is not None and not legacy_keras.is_layer(self.model):
             fetch_in_graph(self.model)
         past = _fits_of(run).finished
@@ -281,6 +313,7 @@ class KeepStep(_Callback):
         return {
             "past": _fits_of(self._run).finished[: self._earlier_fits],
             "epoch": self._epoch,
+            "epochs": self.params["epochs"],
             "batch": self._batch,
             "stopped": bool(self.model.stop_training),
             "logs": self._logs,
@@ -323,3 +356,7 @@ def _numbers(logs: dict[str, Any] | None) -> dict[str, float]:
         except (TypeError, ValueError):
             continue
     return found
+
+
+for _package in legacy_keras.PACKAGES:  # also outside of a job, so that a fit steps down in the same way
+    keras_fit.hook(_package)

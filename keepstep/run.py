@@ -177,7 +177,7 @@ def start(framework: str | None = None, strategy: str | None = None) -> Run:
     return started_by_script
 
 
-def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
+def _start(framework: str | None, strategy: str | None, may_seed: bool, adapter: type[Adapter] | None = None) -> Run:
     global _started
     if _started is not None:
         _started._session.end_stage()
@@ -192,7 +192,7 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool) -> Run:
         if environment.shm and not is_same:
             raise RuntimeError(f"keepstep.start: this script needs `framework: {framework}` and `strategy: {strategy}` in the job spec")
         environment = replace(environment, strategy=strategy)
-    adapter = adapter_of(framework or environment.framework, environment.strategy)
+    adapter = adapter or adapter_of(framework or environment.framework, environment.strategy)
     _warn_about_versions(environment)  # before the first call that such a version may break
     if serves(environment.role) and issubclass(adapter, Serves):
         _serve(adapter, environment)
@@ -239,9 +239,9 @@ _untested: set[str] = set()  # warnings that were given
 exit_code = 0  # see ``mark_failed``
 
 
-def current_or_start(framework: str) -> Run:
+def current_or_start(framework: str, adapter: type[Adapter] | None = None) -> Run:
     """Return this process's run, and start it unless the script has. For integrations with training loops."""
-    run = _started or _start(framework, None, may_seed=False)  # by now, the script has set its own seeds
+    run = _started or _start(framework, None, may_seed=False, adapter=adapter)  # by now, the script has set its own seeds
     _warn_about_versions(run._session.environment)  # it may have imported the trainer after keepstep.start()
     return run
 

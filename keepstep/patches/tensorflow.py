@@ -2,6 +2,11 @@
 
 from keepstep.patches.patch import Patch
 
+FIT = Patch(
+    "keras.fit",
+    "protect `fit` without an added line",
+    {"Model": "fit(callbacks, epochs, initial_epoch, validation_data, validation_split, verbose)", "BackupAndRestore": "on_train_begin"},
+)
 RESUME = Patch(
     "keras.resume",
     "continue `fit` at the saved epoch, with its metrics and its learning rate",

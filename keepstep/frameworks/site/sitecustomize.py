@@ -41,6 +41,8 @@ HOOKS = {
     "torch.distributed.launcher.api": Hook("launch_tools:hook_torchrun", _OWN_PROCESS),
     "accelerate.commands.launch": Hook("launch_tools:hook_accelerate", _OWN_PROCESS),
     "deepspeed.launcher.runner": Hook("launch_tools:hook_deepspeed", _OWN_PROCESS),
+    "keras": Hook("tensorflow.keras_fit:hook", trains="Model.fit"),
+    "tf_keras": Hook("tensorflow.keras_fit:hook", trains="Model.fit"),
     "wandb": Hook("trackers.wandb:hook", _SAME_RUN),
     "mlflow.tracking.client": Hook("trackers.mlflow:hook", _SAME_RUN),
     "torch.utils.tensorboard.writer": Hook("trackers.tensorboard:hook_writer", _SAME_RUN),

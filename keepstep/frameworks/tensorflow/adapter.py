@@ -47,6 +47,7 @@ class TensorFlow:
     device: Any = None
     store: Store | None = None
     may_profile = True
+    is_unasked = False  # KeepStep has added its callback itself, and builds the model before a restore
 
     def __init__(self, strategy: str | None, devices: int | None) -> None:
         self.strategy: Any = None
@@ -72,7 +73,8 @@ class TensorFlow:
     def begin(self, parts: dict[str, Any]) -> None:
         for name, part in parts.items():
             refuse(name, part)
-            _refuse_unbuilt(name, part, parts.values())
+            if not self.is_unasked:
+                _refuse_unbuilt(name, part, parts.values())
         self._optimizers = [optimizer for optimizer in map(_optimizer_of, parts.values()) if hasattr(optimizer, "iterations")]
 
     def settings(self, parts: dict[str, Any]) -> KerasSettings:
@@ -102,7 +104,7 @@ class TensorFlow:
         shared, own.parts = loaded(shared), loaded(own.parts)  # ``reapply`` may come after the snapshot is gone
         self._restored, self._mismatch = (shared, own), None
         restored = {}
-        for name, part in sorted(parts.items(), key=lambda item: _is_optimizer(item[1])):  # a model builds its optimizer
+        for name, part in sorted(parts.items(), key=lambda item: is_optimizer(item[1])):  # a model builds its optimizer
             state = own.parts[name]
             if _has_variables(part):
                 try:
@@ -180,10 +182,13 @@ class TensorFlow:
         """Restore the variables. Raises StateError if they differ from the saved ones, but restores the model's weights first."""
         optimizer = getattr(part, "optimizer", None)
         if optimizer is not None and not _is_built(optimizer) and len(state) > len(_variables(part)):  # a GAN may never use it
-            with self.strategy.scope() if self.strategy is not None else tf.name_scope(""):
+            strategy = part.distribute_strategy if self.is_unasked else self.strategy
+            with strategy.scope() if strategy is not None else tf.name_scope(""):
                 build = getattr(optimizer, "_create_all_weights", None) or optimizer.build  # the first is in tf_keras.optimizers.legacy
                 build(part.trainable_variables)
         variables = _variables(part)
+        if self.is_unasked and variables.keys() != state.keys():
+            state = _match_by_order(part, state)
         odd = sorted(variables.keys() ^ state.keys())
         for path, variable in variables.items():
             if path not in state or (odd and path.startswith(OPTIMIZER)):
@@ -250,14 +255,14 @@ def _has_variables(part: Any) -> bool:
     return hasattr(type(part), "variables") or isinstance(unwrapped(part), tf.Variable | tf.random.Generator) or hasattr(part, "variables")
 
 
-def _is_optimizer(part: Any) -> bool:
+def is_optimizer(part: Any) -> bool:
     return hasattr(type(part), "apply_gradients")
 
 
 def _optimizer_of(part: Any) -> Any:
     if isinstance(part, tf.Variable):  # see ``_path``
         return None
-    return next(filter(_is_optimizer, (part, getattr(part, "optimizer", None))), None)
+    return next(filter(is_optimizer, (part, getattr(part, "optimizer", None))), None)
 
 
 def _iterations(optimizer: Any) -> int:
@@ -273,7 +278,7 @@ def _is_built(optimizer: Any) -> bool:
 
 def _refuse_unbuilt(name: str, part: Any, parts: Collection[Any]) -> None:
     """Raise StateError for a part whose variables do not exist yet. Otherwise, only the first restart would show the problem."""
-    if _is_optimizer(part):
+    if is_optimizer(part):
         if hasattr(part, "build") and not _is_built(part) and all(getattr(other, "optimizer", None) is not part for other in parts):
             raise StateError(
                 f"restore: {name} has no variables yet, so a restart could not restore them. "
@@ -297,6 +302,13 @@ def _state(part: Any) -> tuple[dict[str, Any], dict[str, list[Any]]]:
         else:
             own[path] = [_read(replica) for replica in replicas]
     return equal, own
+
+
+def _match_by_order(part: Any, state: dict[str, Any]) -> dict[str, Any]:
+    """Return the state under the part's paths, if only the names of layers differ. They do if a restart loads the model from a file."""
+    paths = [path for group in _state(part) for path in group]
+    new_names, old_names = ([path.rpartition("/")[2].partition("#")[0] for path in group] for group in (paths, state))
+    return dict(zip(paths, state.values(), strict=True)) if new_names == old_names else state
 
 
 def _read(replica: Any) -> Any:
@@ -331,7 +343,7 @@ def _model_variables(part: Any) -> list[Any]:
         return [part.state]
     if isinstance(unwrapped(part), tf.Variable):
         return [part]
-    if _is_optimizer(part):
+    if is_optimizer(part):
         return []
     found = [*part.variables, *legacy_keras.seed_variables(part), *(v for held in _unlisted(part) for v in _model_variables(held))]
     return list({id(variable): variable for variable in found}.values())

@@ -135,5 +135,5 @@ def test_a_fit_may_begin_with_a_batch_that_replicas_cannot_share_evenly(launcher
     assert launcher.alone("fit_uneven.py", tmp_path)["batches=[4]"] == "epoch=1"
 
 
-def test_keras_on_another_backend_is_refused(tmp_path: Path) -> None:
+def test_keras_on_another_backend_steps_down(tmp_path: Path) -> None:
     alone("keras_backend.py", cwd=tmp_path)

@@ -1,0 +1,120 @@
+"""Gives each ``model.fit`` the best protection that fits it: snapshots, Keras's own weight files, or none.
+
+The hook runs in the middle of an import, and Keras may use another backend. So TensorFlow loads only when a fit needs it.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+import threading
+from contextlib import ExitStack
+from functools import cache, partial
+from typing import Any
+
+from keepstep.frameworks.arrays import is_a
+from keepstep.frameworks.site.sitecustomize import CALLBACKS_VARIABLE
+from keepstep.frameworks.tensorflow.keras_backup import fit_with_backups, tolerate_torn_backup
+from keepstep.frameworks.tensorflow.keras_call import FitCall
+from keepstep.patches.patch import PatchMismatch
+from keepstep.patches.tensorflow import FIT, LEGACY_RESUME, RESUME
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.protocol.rank_config import read_environment
+from keepstep.rank.claim import find_other_launcher
+from keepstep.rank.protection import step_down
+
+_ADD_CALLBACK = "Call keepstep.start(), use run.strategy, and add the callback keepstep.keras.KeepStep"
+_TESTED_VERSION = "Use TensorFlow from 2.18 with Keras from 3.5"
+_running = threading.Lock()  # a fit inside a callback belongs to the step of the outer one
+_backed_up = partial(ProtectionReport, ProtectionLevel.OWN_CHECKPOINTS)
+_unprotected = partial(ProtectionReport, ProtectionLevel.NONE)
+
+
+@cache
+def hook(package: Any) -> None:
+    """Wrap ``fit`` of keras or tf_keras. Raises PatchMismatch."""
+    FIT.check(Model=package.Model)
+    FIT.wrap(package.Model, fit=partial(_fit, package))
+
+
+def _fit(package: Any, fit: Any, model: Any, /, *args: Any, **options: Any) -> Any:
+    try:
+        bound = inspect.signature(fit).bind(model, *args, **options)
+    except TypeError:
+        bound = None  # Keras reports it
+    if bound is None or not _running.acquire(blocking=False):
+        return fit(model, *args, **options)
+    try:
+        bound.apply_defaults()
+        return _protect(FitCall(package, fit, model, dict(list(bound.arguments.items())[1:])))
+    finally:
+        _running.release()
+
+
+def _protect(call: FitCall) -> Any:
+    if ours := [callback for callback in call.callbacks if is_a(callback, "keepstep.keras.KeepStep")]:
+        obstacle = _find_model_obstacle(call)
+        return call.run() if obstacle is None else ours[0].fit_without_snapshots(call, obstacle)
+    if not os.environ.get("KEEPSTEP_SHM") or os.environ.get(CALLBACKS_VARIABLE) == "0" or _is_left_to_script():
+        return call.run()
+    with ExitStack() as undo:
+        for callback in call.callbacks_of("BackupAndRestore"):
+            undo.enter_context(FIT.wrap(callback, on_train_begin=tolerate_torn_backup))
+        if obstacle := _find_process_obstacle(call):
+            step_down(_backed_up(obstacle.reason, obstacle.remedy) if call.callbacks_of("BackupAndRestore") else obstacle)
+            return call.run()
+        if obstacle := _find_model_obstacle(call) or _find_state_obstacle(call):
+            return fit_with_backups(call, obstacle)
+        from keepstep.frameworks.tensorflow.keras_automatic import fit_with_snapshots
+
+        return fit_with_snapshots(call)
+
+
+def _script_run() -> Any:
+    return getattr(sys.modules.get("keepstep.run"), "started_by_script", None)
+
+
+def _is_left_to_script() -> bool:
+    """Return whether the script's own calls or its own callback lead the current stage."""
+    if (run := _script_run()) is None:
+        return False
+    stage = run._session.stage
+    return bool(stage.restored or stage.stepped) and not getattr(stage.memory.get("fits"), "is_automatic", False)
+
+
+def _find_process_obstacle(call: FitCall) -> ProtectionReport | None:
+    """Return why KeepStep can add no callback at all."""
+    environment = read_environment()
+    if environment.role or (environment.place.world_size > 1 and _script_run() is None):
+        return _unprotected("This fit runs on several ranks, and the script connects them itself", _ADD_CALLBACK)
+    if threading.current_thread() is not threading.main_thread():
+        return _unprotected("This fit runs in a thread", "Train in the main thread")
+    if isinstance(call.arguments["callbacks"], call.package.callbacks.CallbackList):
+        return _unprotected("This fit has its own CallbackList", "Pass the callbacks as a list")
+    return find_other_launcher(environment)
+
+
+def _find_model_obstacle(call: FitCall) -> ProtectionReport | None:
+    """Return why the callback ``KeepStep`` cannot follow this fit."""
+    if (backend := call.package.backend.backend()) != "tensorflow":
+        return _backed_up(f"KeepStep cannot take snapshots of Keras on the {backend} backend", "Set KERAS_BACKEND to tensorflow")
+    try:
+        (LEGACY_RESUME if call.package.__name__ == "tf_keras" else RESUME).check(Model=call.model)
+    except PatchMismatch as mismatch:
+        return _backed_up(f"KeepStep cannot take snapshots, because {mismatch}", _TESTED_VERSION)
+    executions = getattr(call.model, "steps_per_execution", None)
+    if executions is not None and sys.modules["tensorflow"].convert_to_tensor(executions) != 1:  # a variable in tf_keras
+        return _backed_up("This fit runs several steps at once", "Set steps_per_execution to 1 in model.compile")
+    return None
+
+
+def _find_state_obstacle(call: FitCall) -> ProtectionReport | None:
+    """Try to read the model's state now, so that no snapshot can end a training that never asked for one."""
+    try:
+        from keepstep.frameworks.tensorflow.keras_automatic import check_state
+
+        check_state(call.model)
+    except Exception as error:
+        return _backed_up(f"KeepStep cannot read the state of this model: {error!r}", _TESTED_VERSION)
+    return None

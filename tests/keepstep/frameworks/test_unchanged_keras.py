@@ -1,0 +1,66 @@
+"""Keras scripts without any KeepStep call get snapshots, or step down to backups. A real launcher forks them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.notes import notes
+from tests.keepstep.frameworks.exact_resume import newest_complete_step
+from tests.keepstep.warm import Warm
+
+pytestmark = pytest.mark.slow
+
+Train = Callable[..., tuple[list[int], str | None]]
+
+
+@pytest.fixture
+def train(warm_tensorflow: Warm, shm: Path, tmp_path: Path) -> Train:
+    def run(args: str, step: int = 0, **env: str) -> tuple[list[int], str | None]:
+        """Return the epochs that began, and the result."""
+        restore = {"step": step, "source": "memory"} if step else None
+        env |= {"CWD": str(tmp_path), "KEEPSTEP_CHECKPOINT_DIR": str(tmp_path)}
+        (output,) = warm_tensorflow.run(shm, 1, f"fit_unchanged.py {args}", [-9 if "kill" in args else 0], restore, **env)
+        return [int(key.removeprefix("epoch=")) for key in output if key.startswith("epoch=")], output.get("result=")
+
+    return run
+
+
+def warnings(shm: Path) -> list[str]:
+    return sorted(text for _, _, text in notes(shm, ()).values())
+
+
+@pytest.mark.parametrize("args", ["keras", *(pytest.param(args, marks=pytest.mark.exhaustive) for args in ("keras mirrored", "tf_keras"))])
+def test_the_second_fit_resumes_and_the_job_says_what_may_differ(train: Train, shm: Path, args: str) -> None:
+    _, alone = train(f"{args} twice", KEEPSTEP_CALLBACKS="0")
+    assert not warnings(shm)
+    train(f"{args} twice kill:4")
+    assert ["begins the epoch again" in text for text in warnings(shm)] == [True], warnings(shm)
+    assert train(f"{args} twice renamed", step=8) == ([4, 5], alone)
+    assert "skipped a fit" in warnings(shm)[-1]
+
+
+@pytest.mark.parametrize("package", ["keras", pytest.param("tf_keras", marks=pytest.mark.exhaustive)])
+def test_an_undisturbed_fit_draws_the_same_random_numbers(train: Train, package: str) -> None:
+    assert train(f"{package} random", KEEPSTEP_CALLBACKS="0") == train(f"{package} random")
+
+
+def test_a_torn_backup_and_a_broken_patch_do_no_harm_and_a_stop_ends_the_script(train: Train, shm: Path) -> None:
+    assert train("keras torn broken_timing stop:1") == ([0, 1], None)
+    assert newest_complete_step(shm, 1) == 3
+    assert any("tensorflow.data_timing" in text for text in warnings(shm))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("package", ["keras", "tf_keras"])
+def test_a_fit_without_snapshots_resumes_from_its_newest_whole_backup(train: Train, shm: Path, tmp_path: Path, package: str) -> None:
+    _, alone = train(f"{package} at_once twice", KEEPSTEP_CALLBACKS="0")
+    train(f"{package} at_once twice kill:5")
+    assert json.loads(NodeFiles(shm).protection(0).read_text())["level"] == "own_checkpoints"
+    newest = max(tmp_path.glob("keras-backups/*-3-6-1/*/*.h5"))
+    newest.write_bytes(newest.read_bytes()[:100])
+    assert train(f"{package} at_once twice") == ([4, 5], alone)

@@ -1,0 +1,49 @@
+"""A Keras script without any KeepStep call: an unbuilt model, arrays, and fits of 3 epochs with 2 steps.
+
+ARGS: the Keras package, then any of the words below, and ``kill:<epoch>`` or ``stop:<epoch>``. A second fit has the epochs 3 to 5.
+"""
+
+import importlib
+import os
+import signal
+import sys
+from pathlib import Path
+
+import numpy as np
+import tensorflow as tf
+
+package, *options = sys.argv[1:]
+keras = importlib.import_module(package)
+strategy = tf.distribute.get_strategy()
+if "mirrored" in options:
+    tf.config.set_logical_device_configuration(tf.config.list_physical_devices("CPU")[0], [tf.config.LogicalDeviceConfiguration()] * 2)
+    strategy = tf.distribute.MirroredStrategy(["CPU:0", "CPU:1"])
+if "broken_timing" in options:
+    del tf.config.experimental.enable_op_determinism
+keras.utils.set_random_seed(1)
+x = np.random.random((10, 2)).astype("float32")
+
+
+def begin_epoch(epoch, logs):
+    for fault, number in (("kill", signal.SIGKILL), ("stop", signal.SIGTERM)):
+        if f"{fault}:{epoch}" in options:
+            os.kill(os.getpid(), number)
+    print(f"epoch={epoch}", flush=True)
+
+
+callbacks = [keras.callbacks.LambdaCallback(on_epoch_begin=begin_epoch)]
+with strategy.scope():
+    first = keras.layers.Dense(3, name="other" if "renamed" in options else "first")
+    model = keras.Sequential([first, keras.layers.Dropout(0.3 if "random" in options else 0.0), keras.layers.Dense(2)])
+if "torn" in options:
+    model.build((None, 2))
+    Path("backup").mkdir()
+    Path("backup/latest.weights.h5").write_text("torn")
+    callbacks.append(keras.callbacks.BackupAndRestore("backup"))
+losses = []
+for start in (0, 3) if "twice" in options else (0,):
+    with strategy.scope():
+        model.compile("adam", "mse", steps_per_execution=2 if "at_once" in options else 1)
+    history = model.fit(x, x, 4, start + 3, 0, callbacks, validation_split=0.2, shuffle="random" in options, initial_epoch=start)
+    losses += history.history["val_loss"]
+print("result=", losses, model.get_weights()[0].tolist(), flush=True)
