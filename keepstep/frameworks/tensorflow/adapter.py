@@ -149,7 +149,7 @@ class TensorFlow:
         """Return what each part must contain before its saved state fits. An optimizer depends on the number of trainable variables."""
         found: dict[str, dict[str, Any]] = {}
         for name, part in parts.items():
-            if _has_variables(part):
+            if _has_variables(part) and not legacy_keras.hides_variables(part):
                 found[name] = {_path(v): tuple(v.shape) for v in _model_variables(part)}
                 if (optimizer := _optimizer_of(part)) is not None and optimizer is not part:
                     found[name]["optimizer"] = (type(optimizer).__name__, len(part.trainable_variables))
@@ -343,7 +343,7 @@ def _model_variables(part: Any) -> list[Any]:
         return [part.state]
     if isinstance(unwrapped(part), tf.Variable):
         return [part]
-    if is_optimizer(part):
+    if is_optimizer(part) or legacy_keras.hides_variables(part):
         return []
     found = [*part.variables, *legacy_keras.seed_variables(part), *(v for held in _unlisted(part) for v in _model_variables(held))]
     return list({id(variable): variable for variable in found}.values())

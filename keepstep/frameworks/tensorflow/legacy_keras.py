@@ -29,6 +29,17 @@ def is_layer(part: Any) -> bool:
     return tf_keras is not None and isinstance(part, tf_keras.layers.Layer)
 
 
+def hides_variables(part: Any) -> bool:
+    """Whether it is an unbuilt model that refuses to list its variables."""
+    if not is_layer(part) or part.built:
+        return False
+    try:
+        list(part.variables)
+    except ValueError:
+        return True
+    return False
+
+
 def seed_variables(part: Any) -> list[Any]:
     """Return the state of the random layers in a part, which its ``variables`` leave out."""
     if not isinstance(part, tf.Module):

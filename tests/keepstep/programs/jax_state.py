@@ -13,7 +13,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from keepstep.frameworks.jax.adapter import Jax
 from keepstep.frameworks.jax.cache import FileCache
-from keepstep.frameworks.jax.group import gpus_of
+from keepstep.frameworks.jax.group import gpus_of, install_hooks, join
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.tree import StateError, flatten, unflatten
 
@@ -127,3 +127,21 @@ def test_the_cache_ignores_damaged_entries(tmp_path):
 )
 def test_ranks_divide_the_gpus(visible, shares):
     assert [gpus_of(rank, len(shares), visible) for rank in range(len(shares))] == shares
+
+
+def test_patches_that_do_not_fit_are_named_and_jax_still_computes(monkeypatch, capsys):
+    with monkeypatch.context() as broken:
+        broken.setenv("KEEPSTEP_CACHE_DIR", "cache")
+        broken.delattr("jax._src.compiler._cache_write")
+        join()
+        broken.delattr("jax.profiler.start_trace")
+        with pytest.raises(RuntimeError, match="is off"), Jax().trace(Path("trace"), print):
+            pass
+        broken.delattr("jax._src.xla_bridge.backends")
+        broken.delattr("jax._src.distributed.global_state")
+        install_hooks()
+    with pytest.raises(RuntimeError, match="must be called before"):  # JAX's own answer
+        jax.distributed.initialize()
+    warnings = capsys.readouterr().err
+    assert all(f"patch jax.{name} failed" in warnings for name in ("compile_cache", "profiler", "gpu_check", "join"))
+    assert jax.jit(lambda x: x + 41)(1) == 42

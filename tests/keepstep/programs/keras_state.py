@@ -17,6 +17,7 @@ from keepstep.frameworks.attributes.tracking import Attributes
 from keepstep.frameworks.tensorflow.adapter import TensorFlow
 from keepstep.frameworks.tensorflow.keras_variables import spread
 from keepstep.keras import KeepStep
+from keepstep.patches.tensorflow import PROFILER
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
@@ -166,6 +167,14 @@ def test_a_step_that_never_ended_is_not_kept(half, kept):
         model.train_on_batch(X, X)
     run._session.finish()
     assert max(h.step for h in holdings(Path.cwd(), [0], verify=True)) == kept
+
+
+def test_without_its_patch_a_profile_is_refused_and_leaves_the_profiler_free(monkeypatch):
+    monkeypatch.setattr(PROFILER, "has_failed", True)
+    with pytest.raises(RuntimeError, match=r"tensorflow\.profiler is off"), TensorFlow("none", None).trace(Path("trace"), print):
+        pass
+    tf.profiler.experimental.start("own")
+    tf.profiler.experimental.stop(save=False)
 
 
 if __name__ == "__main__":
