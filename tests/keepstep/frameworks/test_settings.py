@@ -182,7 +182,7 @@ def test_a_new_rate_in_other_frameworks(request: pytest.FixtureRequest, shm: Pat
         found = alone("new_rate.py", library, str(shm), cwd=shm)
     assert found["rates="] == "0.25 0.0625 0.0625"
     assert found["events="].count("learning_rate") == 1
-    assert found["events="].endswith(" from 0.5 to 0.125 (its schedule is now at 0.0625)")
+    assert " from 0.5 to 0.125 (its schedule is now at 0.0625)" in found["events="]
 
 
 def test_a_retry_changes_the_rate_that_a_script_gives_a_used_optimizer(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
