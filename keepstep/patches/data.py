@@ -41,3 +41,6 @@ PREFETCH_QUEUES = Patch(
     "see which batch a prefetching thread has handed over",
     {"Queue": "_put _get", "Future": "set_result result"},
 )
+CACHE_NAMES = Patch(
+    "datasets.cache_names", "give each forked rank its own names for cache files", {"datasets/fingerprint.py": "fingerprint_rng"}
+)

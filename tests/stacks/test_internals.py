@@ -8,13 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.frameworks.internals import OPTIONAL
 from keepstep.patches import list_patches
 
 IN_SOURCES = [(file, names) for patch in list_patches() for file, names in patch.needs.items() if "/" in file]
 
 
-@pytest.mark.parametrize(("file", "names"), [*OPTIONAL.items(), *IN_SOURCES])
+@pytest.mark.parametrize(("file", "names"), IN_SOURCES)
 def test_the_library_has_its_optional_names(file: str, names: str) -> None:
     package, _, path = file.partition("/")
     source = (Path(find_spec(package).origin).parent / path).read_text()
