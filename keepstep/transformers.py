@@ -148,8 +148,13 @@ class _Train(Training):
         return [unwrap(self.trainer.model), self.trainer, *self.trainer.callback_handler.callbacks]
 
     def _found(self) -> dict[str, Any]:
-        optimizer = getattr(self.trainer.optimizer, "optimizer", self.trainer.optimizer)  # inside accelerate's wrapper
-        return {"optimizer": optimizer, "scheduler": self.trainer.lr_scheduler, "scaler": self.trainer.accelerator.scaler}
+        trainer = self.trainer
+        return {
+            "model": trainer.model_wrapped,
+            "optimizer": getattr(trainer.optimizer, "optimizer", trainer.optimizer),  # inside accelerate's wrapper
+            "scheduler": trainer.lr_scheduler,
+            "scaler": trainer.accelerator.scaler,
+        }
 
     def _evaluate(self, evaluate: Any, /, *args: Any, **options: Any) -> Any:
         if not self._validates_first:
@@ -169,7 +174,7 @@ class _Train(Training):
         self.data.taken = self._loop.position.batches
         self._call.enter_context(private_worker_seeds())
         with self._stepping_down():
-            self.restore(self._save, self._load, model=trainer.model_wrapped, **self._found(), **self._parts)
+            self.restore(self._save, self._load, **self._found(), **self._parts)
         self._loop.position.batches = self._loop.position.batches or self.data.taken  # release 0.2 saved only that count
         if not self._resumed and self.run.job_steps and trainer.args.load_best_model_at_end:
             self.in_phase("save", _set_aside_best, trainer.args.output_dir)

@@ -218,6 +218,7 @@ class Counting(Trainer):
 
     def compute_loss(self, *args, **options):
         self.batches += 1
+        self.scored = self.model_wrapped  # the losses of sentence-transformers keep DDP's wrapper too
         return super().compute_loss(*args, **options)
 
 
