@@ -10,7 +10,7 @@ IMPORT_ORDER = Patch(
 VARIABLE_READS = Patch(
     "python.variable_reads",
     "see which variables and arguments a library reads at import",
-    {"environ": "__getitem__ keys", "sys": "argv"},
+    {"environ": "__getitem__ keys", "sys": "argv _getframe"},
 )
 # The public ``run_module`` runs the code in another namespace than ``__main__``, and takes it away before exit handlers run.
 RUN_MODULE = Patch("python.run_module", "run `python -m` in a fork of the launcher", {"runpy": "_run_module_as_main"})
