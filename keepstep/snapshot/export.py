@@ -5,6 +5,7 @@ The result gets its final name only when it is complete.
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import shutil
@@ -167,10 +168,12 @@ def _write_dcp(tree: Any, read: Read, path: Path) -> None:
 
     # With one file for all tensors, torch would hold them in memory until the end.
     writer = dcp.FileSystemWriter(path, single_file_per_rank=False, per_thread_copy_ahead=0)
+    save = dcp.save if "no_dist" in inspect.signature(dcp.save).parameters else dcp.save_state_dict  # the latter for torch 2.6
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "torch.distributed is ")  # "disabled": we want a single process
-            dcp.save(with_arrays(tree, placeholder), storage_writer=writer, planner=Planner(), no_dist=True)
+            warnings.filterwarnings("ignore", "`save_state_dict` is deprecated")
+            save(with_arrays(tree, placeholder), storage_writer=writer, planner=Planner(), no_dist=True)
     except dcp.CheckpointException as error:
         raise error.failures[0][0] from None
 
