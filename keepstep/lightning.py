@@ -9,7 +9,7 @@ from typing import Any
 
 from keepstep.frameworks.trainers.automatic import is_added, is_left_to_script
 from keepstep.frameworks.trainers.lightning_fallback import CheckpointFit
-from keepstep.frameworks.trainers.lightning_names import callback_bases
+from keepstep.frameworks.trainers.lightning_names import callback_bases, describe_mismatch
 from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported, in_job
 from keepstep.patches.patch import PatchMismatch
 from keepstep.rank.progress import PROGRESS
@@ -48,7 +48,7 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
         except Unsupported as refusal:
             fallback.take_over(refusal)
         except PatchMismatch as mismatch:
-            fallback.take_over(Unsupported(str(mismatch), _UPGRADE))
+            fallback.take_over(Unsupported(describe_mismatch(trainer, mismatch), _UPGRADE))
 
     def _is_scripts_own(self) -> bool:
         return is_added(self) and is_left_to_script()

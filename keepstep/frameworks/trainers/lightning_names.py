@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from importlib import import_module
 from typing import Any
@@ -21,6 +22,14 @@ def callback_bases() -> tuple[type, ...]:
     if not bases:
         raise errors[0]
     return tuple(bases)
+
+
+def describe_mismatch(trainer: Any, mismatch: Exception) -> str:
+    """Return the text of a PatchMismatch with the trainer's own package and version. The patch knows only the name "lightning"."""
+    package = sys.modules.get("pytorch_lightning")
+    if package is None or not isinstance(trainer, package.Trainer):
+        return str(mismatch)
+    return re.sub(r"^lightning .*?(?= has no )", f"pytorch_lightning {package.__version__}", str(mismatch))
 
 
 def callback_class(callback: Any, name: str) -> Any:
