@@ -85,7 +85,7 @@ release: $(VENV)/.all  ## build the wheels in dist/, and run the demo from them
 	@ls -l dist
 
 clean:  ## delete the environments and all that was built
-	rm -rf $(VENV) $(CUDA_VENV) $(VENV)-newest $(VENV)-oldest .coverage dist build .cache .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) $(CUDA_VENV) $(VENV)-newest $(VENV)-oldest $(VENV)-versions .coverage dist build .cache .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
 # Says what is installed and how long it takes, then shows in one line what pip does, if there is a terminal.
 # pip would compile on one core, and the tests of all libraries too. A few files are for other Pythons, so they do not compile.
