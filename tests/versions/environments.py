@@ -32,7 +32,7 @@ ENVIRONMENTS = {
     "torch-newest": Environment("python=3.14", "torch transformers accelerate lightning"),
     "tensorflow-oldest": Environment("python=3.10", "tensorflow-cpu==2.18.0 keras==3.5.0"),
     "tensorflow-middle": Environment("python=3.12", "tensorflow-cpu==2.19.1 keras==3.9.2"),
-    "tensorflow-newest": Environment("python=3.13", "tensorflow keras"),
+    "tensorflow-newest": Environment("python=3.13", "tensorflow keras numpy<2.5"),  # TensorFlow 2.22 does not import with newer ones
     "jax-oldest": Environment("python=3.10", "jax==0.5.0 optax"),
     "jax-middle": Environment("python=3.12", "jax==0.8.2 optax"),
     "jax-newest": Environment("python=3.14", "jax optax"),
