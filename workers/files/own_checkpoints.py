@@ -42,6 +42,7 @@ class _Record:
     backup: OwnCheckpoint | None = None
     settled: str | None = None  # a fingerprint
     has_started: bool = False  # a retry needs its parent no more
+    foreign: tuple[str, ...] = ()  # fingerprints of the torn ones outside that were there before the job
 
 
 _RECORD = TypeAdapter(_Record)
@@ -146,9 +147,13 @@ class OwnCheckpoints:
         """Make the newest whole checkpoint the newest match, because a script may look for it by itself."""
         choice = self.choose(rejected, tick)
         chosen = choice.checkpoint
+        if generation == 0:  # this job has written nothing outside, so it must move nothing there
+            self.save(replace(self.record, foreign=tuple(torn.fingerprint for torn, _ in choice.torn if is_below(torn.name, OUTSIDE))))
+            if chosen and is_below(chosen.name, OUTSIDE):
+                choice.is_doubtful = False
         for torn, problem in choice.torn:
             if torn.stored_at == torn.name:
-                may_move = generation > 0 or not is_below(torn.name, OUTSIDE)  # else this job has not written it
+                may_move = torn.written_ns and torn.fingerprint not in self.record.foreign
                 where = f". KeepStep moved it to {show_name(self._set_aside(torn.name, 'torn'))}" if may_move else ""
                 self.say(f"the script's checkpoint {torn.path} is not used, because {problem}{where}", EventReason.STATE_UNUSABLE)
         if chosen and chosen.stored_at != chosen.name:

@@ -146,6 +146,28 @@ def test_a_smaller_checkpoint_counts_once_the_script_has_gone_on(tmp_path: Path)
     assert script.open().record.backup is None, "it has one to fall back on"
 
 
+def test_an_empty_folder_of_the_code_stays_for_the_first_save(tmp_path: Path) -> None:
+    script = Script(tmp_path, "out")
+    script.save({"out/.gitkeep": b""})
+    (tmp_path / UNPACKED).touch()
+    assert script.restart() is None
+    assert (script.work / "out").is_dir()
+
+
+def test_checkpoints_of_an_earlier_run_are_neither_blamed_nor_moved(tmp_path: Path) -> None:
+    script = Script(tmp_path / "home", f"{tmp_path}/disk/e*")
+    script.save({f"{tmp_path}/disk/{name}": ZIP for name in ("e1/model", "e1/notes", "e2/model")})
+    for generation in range(2):
+        assert not script.open().prepare(generation, None, tick).is_doubtful
+    assert sorted(os.listdir(tmp_path / "disk")) == ["e1", "e2"]
+
+
+def test_an_error_at_the_first_start_cannot_cost_an_earlier_run_its_checkpoint(tmp_path: Path) -> None:
+    script = Script(tmp_path / "home", f"{tmp_path}/last")
+    script.save({f"{tmp_path}/last/model": ZIP})
+    assert not any(script.open().prepare(generation, None, tick).is_doubtful for generation in range(2))
+
+
 def test_a_checkpoint_over_the_limit_is_reported_before_a_failure(tmp_path: Path) -> None:
     script = Script(tmp_path, "last", keep_gb=0)
     script.save({"last": ZIP})
