@@ -59,7 +59,7 @@ def find_gap(checkpoint: OwnCheckpoint, older: Sequence[OwnCheckpoint], unverifi
 
 
 def _find_stale_file(folder: OwnCheckpoint, before: OwnCheckpoint) -> str | None:
-    """Return a file that a save in place has not reached. ``before`` shows their order, but may be several saves older."""
+    """Return the next file that a save in place has not reached. ``before`` shows their order, but may be several saves older."""
     old = {file: written_ns for file, (_, written_ns) in before.files.items() if file in folder.files}
     rewritten = folder.list_rewritten(before)
     if not rewritten:
@@ -67,5 +67,5 @@ def _find_stale_file(folder: OwnCheckpoint, before: OwnCheckpoint) -> str | None
     began_ns = min(old[file] for file in rewritten)
     restarted_ns = max(folder.files[file][1] for file in rewritten if old[file] == began_ns)
     oldest_ns = restarted_ns - (max(old.values()) - began_ns) - JITTER_NS
-    expected = (file for file in old if old[file] >= began_ns)
+    expected = sorted((file for file in old if old[file] >= began_ns), key=lambda file: old[file])
     return next((file for file in expected if folder.files[file] == before.files[file] or folder.files[file][1] < oldest_ns), None)

@@ -222,7 +222,8 @@ class CheckpointWatch:
         self.doubtful = choice.checkpoint.fingerprint if choice.checkpoint and choice.is_doubtful else None
         self._seen: dict[str, OwnCheckpoint] = {}  # the last whole version under each name
         self._seen_at = 0.0
-        self._gap_since: float | None = None
+        self._gap: str | None = None
+        self._gap_since = 0.0
 
     def look(self, now: float, writing: Writing, tick: Tick) -> None:
         """Note whether the newest checkpoint is finished, and back it up if the next save may destroy it. Raises OSError."""
@@ -233,7 +234,7 @@ class CheckpointWatch:
                 return
             newest = found[0]
             if newest.stored_at != newest.name:
-                if self._has_gap_lasted(now, FOLDER_SETTLES_S):  # the script has deleted it on purpose
+                if self._has_gap_lasted("it is missing", now, FOLDER_SETTLES_S):  # the script has deleted it on purpose
                     own.replace_backup(None)
                 return
             if newest.fingerprint != self.doubtful:
@@ -256,15 +257,16 @@ class CheckpointWatch:
         if busy is None or inodes.intersection(busy):
             return False
         problem, unverified = self.checkpoints.inspect(newest, tick)
-        if problem or (find_gap(newest, older, unverified) and not self._has_gap_lasted(now, _settles_s(newest))):
+        gap = find_gap(newest, older, unverified)
+        if problem or (gap and not self._has_gap_lasted(gap, now, _settles_s(newest))):
             return False
-        self._gap_since = None
+        self._gap = None
         return True
 
-    def _has_gap_lasted(self, now: float, limit_s: float) -> bool:
+    def _has_gap_lasted(self, gap: str, now: float, limit_s: float) -> bool:
         """If it has, no save is under way: the script simply saves less than before."""
-        if self._gap_since is None:
-            self._gap_since = now
+        if gap != self._gap:  # a slow save has moved on
+            self._gap, self._gap_since = gap, now
         return now - self._gap_since >= limit_s
 
     def _back_up(self, newest: OwnCheckpoint, tick: Tick) -> None:

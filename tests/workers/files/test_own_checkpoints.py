@@ -168,6 +168,20 @@ def test_an_error_at_the_first_start_cannot_cost_an_earlier_run_its_checkpoint(t
     assert not any(script.open().prepare(generation, None, tick).is_doubtful for generation in range(2))
 
 
+def test_a_slow_save_does_not_replace_the_backup_halfway(tmp_path: Path) -> None:
+    script = Script(tmp_path, "last")
+    script.save({f"last/{shard}": ZIP for shard in "abc"})
+    script.look()
+    for shard in "abc":
+        (script.work / "last" / shard).unlink()
+    for shard in "ab":
+        script.save({f"last/{shard}": zipped("newer")})
+        script.look()
+        script.now += int(FOLDER_SETTLES_S) - 1
+    assert script.restart() == "last"
+    assert [path.read_bytes() for path in (script.work / "last").iterdir()] == [ZIP] * 3
+
+
 def test_a_checkpoint_over_the_limit_is_reported_before_a_failure(tmp_path: Path) -> None:
     script = Script(tmp_path, "last", keep_gb=0)
     script.save({"last": ZIP})
