@@ -45,7 +45,8 @@ def _check_safetensors(file: BinaryIO, header_bytes: int, size: int) -> bool | N
 
 def _check_json(data: bytes) -> bool | None:
     try:
-        json.loads(data)
+        text = data.decode(errors="replace").rstrip()
+        _, end = json.JSONDecoder().raw_decode(text)
     except (ValueError, RecursionError):
-        return None if data.rstrip().endswith((b"}", b"]")) else False  # it may have a value on each line
-    return True
+        return None if data.rstrip().endswith((b"}", b"]")) else False  # it may be Python's notation
+    return True if end == len(text) else None  # a log has more values, and may end anywhere

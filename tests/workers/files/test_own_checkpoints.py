@@ -72,6 +72,7 @@ def test_a_known_format_shows_every_cut(name: str, data: bytes) -> None:
         ({"e9": ZIP, "e1": ZIP, ".e2": ZIP}, "e1", ""),
         ({"e1": ZIP, "e2": ZIP[:-1], "e3": b""}, "e1", "cut short"),
         ({"e1": ZIP[:20]}, None, "cut short"),
+        ({"e1/model": ZIP, "e1/log.json": b'{"loss": 2},\n{"loss": 1},\n'}, "e1", ""),
         ({"e1": ZIP, "e2": zipped("")}, "e2", ""),
         ({"e1": b"abcd", "e2": b"abc", "e3": b"ab"}, "e2", "shorter than the one before"),
         ({"e1/model": ZIP, "e1/adam": ZIP, "e2/model": ZIP}, "e1", "only 1 of the 2 files"),
