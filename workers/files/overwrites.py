@@ -46,7 +46,8 @@ def find_named_places(files: ScriptFiles, words: Iterable[str]) -> Iterator[str]
     for path in {word.rpartition("=")[2].strip("'\"") for text in words for word in (text, *text.split())}:
         with contextlib.suppress(OSError):
             name = files.resolve(Path(path)) if path.startswith("/") else None
-            info = files.stat(name) if name and is_below(name, OUTSIDE) else None
+            is_hidden = "/." in f"{os.path.normpath(path)}{name}"  # as credentials are
+            info = files.stat(name) if name and is_below(name, OUTSIDE) and not is_hidden else None
             if name and info and info.st_uid == os.geteuid() and not info.st_mode & stat.S_ISVTX:  # /tmp is everyone's
                 yield name
 

@@ -107,3 +107,10 @@ def test_a_folder_that_the_command_names_is_guarded_too(job: Job, tmp_path: Path
         path.write_text("bad")
     guard.release(tick)
     assert job.kept() == ({} if in_container else {f"1/outside{paths[0]}": "good"})
+
+
+def test_a_hidden_place_is_not_copied_even_if_the_job_names_it(job: Job, tmp_path: Path) -> None:
+    token = tmp_path / ".login/token"
+    token.parent.mkdir()
+    token.write_text("secret")
+    assert not job.restart(1, str(token), str(token.parent)).has_copies
