@@ -29,6 +29,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2  # for older versions of Python and torch
       # As root, it also tests several hosts, Slurm and other users. The runner's Chrome saves installing a browser.
       - run: sudo ln -sf "$(command -v google-chrome)" /usr/local/bin/chromium
       - if: github.event_name != 'schedule'

@@ -14,10 +14,15 @@ VARIABLE_READS = Patch(
 )
 # The public ``run_module`` runs the code in another namespace than ``__main__``, and takes it away before exit handlers run.
 RUN_MODULE = Patch("python.run_module", "run `python -m` in a fork of the launcher", {"runpy": "_run_module_as_main"})
+KNOWN_OBJECTS = Patch(
+    "python.known_objects",
+    "tell the script's state and threads from those of Python and its libraries",
+    {"random": "_inst", "threading": "_DummyThread", "csv": "_csv", "prefixes": "_abc_ _foreach _self_"},
+)
 TORCH_STARTED = Patch(
     "torch.started_device",
     "see that an import has started PyTorch's accelerator",
-    {"torch": "_C._get_privateuse1_backend_name cuda._is_in_bad_fork"},
+    {"torch": "cuda._is_in_bad_fork"},
 )
 JAX_STARTED = Patch(
     "jax.started_device", "see that an import has started JAX's devices", {"jax": "_src.xla_bridge.backends_are_initialized"}

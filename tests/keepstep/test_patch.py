@@ -9,11 +9,13 @@ from typing import Any
 
 import pytest
 
+import keepstep
 from keepstep.launcher.warm_rules import refusal
 from keepstep.patches import list_patches
 from keepstep.patches.patch import OPTIONAL_PATCHES_VARIABLE, Patch, PatchMismatch
 from orchestrator.core.spec import JobSpec
 from tests.keepstep.local_runs import note_texts
+from tests.private_names import find_private_names
 
 
 @pytest.fixture
@@ -100,3 +102,10 @@ def test_a_wrapper_breaks_no_compiled_graph(optional: Patch) -> None:
     owner = SimpleNamespace(increase=lambda x: x + 1)
     optional.wrap(owner, increase=double)
     assert torch.compile(lambda x: owner.increase(x) + 1, backend="eager", fullgraph=True)(torch.ones(())) == 5
+
+
+@pytest.mark.slow
+def test_each_private_name_of_a_library_is_in_the_registry() -> None:
+    declared = {name for patch in list_patches() for name in re.findall(r"\w+", " ".join([*patch.needs, *patch.needs.values()]))}
+    used = find_private_names(Path(keepstep.__file__).parent)
+    assert used.keys() - declared == {"_keepstep_batches", "_filter"}  # our own attribute, and the end of a public name

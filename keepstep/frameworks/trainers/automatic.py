@@ -1,4 +1,4 @@
-"""Adds KeepStep's callback to each trainer of a job with `framework: transformers` or `framework: lightning`.
+"""Adds KeepStep's callback to each trainer of Hugging Face or Lightning in a job.
 
 The hooks run in the middle of the library's import, so they import our callback only when training begins.
 """
