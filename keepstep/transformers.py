@@ -17,10 +17,11 @@ from transformers.trainer_callback import ExportableState
 
 from keepstep.frameworks.model_files import GONE, SOURCES, copy, copy_named_file, describe_loss
 from keepstep.frameworks.pickle_guard import restrict_pickle
+from keepstep.frameworks.pytorch.adapter import check_torch
 from keepstep.frameworks.pytorch.wrapping import unwrap
 from keepstep.frameworks.trainers.automatic import is_left_to_script
 from keepstep.frameworks.trainers.replay import private_worker_seeds
-from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported, in_job
+from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported, in_job, suggest_remedy
 from keepstep.frameworks.trainers.training import Training, check_support, has_saved_state, replaces_checkpoint
 from keepstep.frameworks.trainers.transformers_entry import UPGRADE, has_script_restored, install
 from keepstep.frameworks.trainers.transformers_fallback import OwnCheckpoints
@@ -100,6 +101,7 @@ def _own_callback(trainer: Any) -> KeepStep | None:
 def _check_trainer(trainer: Any, /, **owners: Any) -> None:
     """Raise Unsupported if we should take no snapshots of this trainer. ``owners``: further objects for ``LOOP.check``."""
     try:
+        check_torch()
         LOOP.check(module=library, Trainer=library.Trainer, **owners)
         WORKER_SEEDS.check(DataLoader=torch.utils.data.DataLoader)
     except PatchMismatch as error:
@@ -191,11 +193,11 @@ class _Train(Training):
         """Go on without snapshots if the trainer's objects don't fit into one, unless that would abandon a saved state."""
         try:
             yield
-        except StateError as error:
+        except (StateError, PatchMismatch) as error:
             if self._parts or isinstance(error, NoRoomForSnapshots) or not self.run._session.abandon_stage():
                 raise
             self._loop.release()
-            self._fallback.obstacle = f"KeepStep cannot save the Trainer's state ({error})", "Keep only tensors and plain values in it"
+            self._fallback.obstacle = f"KeepStep cannot save the Trainer's state ({error})", suggest_remedy(error)
             self._fallback.take_over()
 
     def _train_batch(self, train: Any, /, *args: Any, **options: Any) -> Any:

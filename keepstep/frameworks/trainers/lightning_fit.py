@@ -23,10 +23,11 @@ from keepstep.frameworks.trainers.lightning_fallback import CheckpointFit
 from keepstep.frameworks.trainers.lightning_files import is_intact
 from keepstep.frameworks.trainers.lightning_names import FINDERS, callback_class
 from keepstep.frameworks.trainers.replay import idle_loaders, private_worker_seeds
-from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported
+from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported, suggest_remedy
 from keepstep.frameworks.trainers.training import Modes, Training, replaces_checkpoint
 from keepstep.patches.data import WORKER_SEEDS
 from keepstep.patches.lightning import FIT_LOOP
+from keepstep.patches.patch import PatchMismatch
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
 from keepstep.snapshot.admission import NoRoomForSnapshots
@@ -168,13 +169,13 @@ class SnapshotFit(Training):
         """Go on without snapshots if the trainer's objects don't fit into one, unless that would abandon a saved state."""
         try:
             yield
-        except StateError as error:
+        except (StateError, PatchMismatch) as error:
             if self._parts or isinstance(error, NoRoomForSnapshots) or not self.run._session.abandon_stage():
                 raise
             self._is_saving = self.updated = False
             self._callback_states = {}
             reason = f"KeepStep cannot save the trainer's state ({error})"
-            self._fallback.take_over(Unsupported(reason, "Keep only tensors and plain values in it"))
+            self._fallback.take_over(Unsupported(reason, suggest_remedy(error)))
             self._fallback.announce()
 
     def _start_idle_loaders(self, begin: Any, fetcher: Any) -> None:

@@ -114,6 +114,8 @@ def test_it_starts_over_without_a_whole_checkpoint_of_this_job(job: Job) -> None
         ("OwnTrain", "none", "Call super().train()"),
         ("finder only_model", "none", "Set save_only_model=False"),
         ("projector", "own_checkpoints", "projector"),
+        ("other_torch", "own_checkpoints", "has no torch._foreach_copy_"),
+        ("other_deepspeed", "own_checkpoints", "has no Parameter.ds_tensor"),
     ],
 )
 def test_it_trains_on_and_names_the_obstacle(job: Job, option: str, level: str, words: str) -> None:

@@ -104,8 +104,12 @@ if "no_import" in options:
     sys.modules["keepstep.transformers"] = None
 if "other_version" in options:
     del TrainerState.best_global_step
+if "other_torch" in options:
+    del torch._foreach_copy_
 set_seed(1)
 net, events = Net(), Events()
+if "other_deepspeed" in options:
+    vars(net.layers[0].weight).update(ds_id=0, ds_tensor=torch.zeros(1))
 rows = [{"x": x, "labels": x.sum()} for x in torch.randn((12 if "even" in options else 16) * int(os.environ["WORLD_SIZE"]), 4)]
 arguments = Arguments(
     str(OUT),
