@@ -24,6 +24,7 @@ from keepstep.frameworks.trainers.support import next_training_key
 from keepstep.patches.transformers import OWN_CHECKPOINTS
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.rank.protection import step_down
+from keepstep.stages.keys import stable_words
 
 _STATE_FILE = "trainer_state.json"  # the first rank writes it last
 _MARK = ".keepstep-"  # followed by the name of a training
@@ -44,6 +45,7 @@ class OwnCheckpoints:
         self._folder = Path(trainer.args.output_dir)
         self._is_search = getattr(trainer, "hp_search_backend", None) is not None
         self._mark = _MARK + _digest(next_training_key())
+        self._earlier = _EarlierFolders(self._mark, self._folder)
 
     def choose(self, wanted: Any) -> Any:
         """Return the value for ``resume_from_checkpoint``, in place of the script's. All ranks must call it."""
@@ -52,11 +54,15 @@ class OwnCheckpoints:
         args = self._trainer.args
         found = _checkpoints(self._folder)
         own = [path for path in found if (path / self._mark).exists()]
-        whole = _common([path.name for path in own if is_whole(path, args.process_index, args.world_size)], args.world_size)
-        if whole:
+        elsewhere = [path for folder in self._earlier.paths for path in _checkpoints(Path(folder)) if (path / self._mark).exists()]
+        whole = {path.name: path for path in (*elsewhere, *own) if is_whole(path, args.process_index, args.world_size)}
+        if names := _common(list(whole), args.world_size):
+            newest = whole[max(names, key=lambda name: int(name.removeprefix("checkpoint-")))]
+            if args.should_save:  # a finished training makes no step, so it never takes over
+                self._earlier.record()
             _accept_numbered_cpus()
-            print(f"keepstep: The Trainer resumes from its own checkpoint {self._folder / whole[-1]}", flush=True)
-            return str(self._folder / whole[-1])
+            print(f"keepstep: The Trainer resumes from its own checkpoint {newest}", flush=True)
+            return str(newest)
         if own and (wanted is True or (wanted and Path(wanted).resolve() in map(Path.resolve, own))):  # the script has found a torn one
             return next((str(path) for path in reversed(found) if path not in own), None)
         return wanted
@@ -69,6 +75,7 @@ class OwnCheckpoints:
         self.obstacle = None
         step_down(report)
         if self._trainer.args.should_save and not self._is_search:
+            self._earlier.record()
             self._call.enter_context(OWN_CHECKPOINTS.wrap(self._trainer, save_model=self._save_model))
             self._call.enter_context(OWN_CHECKPOINTS.wrap(self._trainer.callback_handler, on_save=self._end_save))
 
@@ -98,6 +105,29 @@ class OwnCheckpoints:
         with suppress(FileNotFoundError):  # a subclass may save elsewhere
             (self._current() / self._mark).touch()
         return notify(*args, **options)
+
+
+class _EarlierFolders:
+    """Remembers the ``output_dir`` of each start of a training, if only a time or an id in its name changes."""
+
+    def __init__(self, mark: str, folder: Path) -> None:
+        self.paths: list[str] = []
+        self._folder = os.path.abspath(folder)
+        self._writer = [os.environ.get(f"KEEPSTEP_{name}") for name in ("ATTEMPT", "GENERATION")]
+        name = _digest((mark, stable_words([self._folder.replace("/", "_").replace("=", "_")])))  # a date and a time may be two folders
+        self._file = Path(os.environ.get("KEEPSTEP_CHECKPOINT_DIR", ""), f".output-dirs-{name}.json")
+        with suppress(OSError, ValueError):
+            writer, paths = json.loads(self._file.read_text())
+            if writer != self._writer:  # else the job runs the same command twice
+                self.paths = [path for path in paths if path != self._folder]
+
+    def record(self) -> None:
+        draft = self._file.with_suffix(f".{os.environ.get('KEEPSTEP_RANK', 0)}")
+        try:
+            draft.write_text(json.dumps([self._writer, [*self.paths, self._folder]]))
+            draft.replace(self._file)
+        except OSError as error:
+            print(f"keepstep: A restart needs the same output_dir, because KeepStep cannot write {self._file}: {error}", flush=True)
 
 
 def _missing_setting(args: Any, max_steps: int) -> str:

@@ -99,6 +99,17 @@ def test_it_falls_back_to_the_newest_whole_checkpoint_of_this_job(job: Job, opti
     assert first_step(job.run(option)) == 5
 
 
+def test_the_fallback_follows_an_output_dir_with_a_time_in_its_name(job: Job) -> None:
+    def start(args: str, folder: str, generation: int) -> int:
+        return first_step(job.run(f"finder {args}", OUT=str(job.home / folder), KEEPSTEP_GENERATION=str(generation)))
+
+    start("kill:5", "small/2026-01-31/10-00-00", 1)
+    assert start("kill:1", "large/2026-01-31/11-00-00", 2) == 1
+    assert start("kill:5", "small/2026-01-31/11-00-00", 2) == 5
+    assert start("", "small/2026-02-01/12-00-00", 3) == 5
+    assert start("kill:1", "small/2026-02-01/13-00-00", 3) == 1  # the same command again
+
+
 @exhaustive
 def test_it_starts_over_without_a_whole_checkpoint_of_this_job(job: Job) -> None:
     job.run("finder kill:3", KEEPSTEP_JOB_ID="another")
