@@ -174,6 +174,7 @@ def start(framework: str | None = None, strategy: str | None = None) -> Run:
     """
     global started_by_script
     started_by_script = _start(framework, strategy, may_seed=True)
+    started_by_script._session.is_unasked = False
     return started_by_script
 
 
@@ -242,6 +243,7 @@ exit_code = 0  # see ``mark_failed``
 def current_or_start(framework: str, adapter: type[Adapter] | None = None) -> Run:
     """Return this process's run, and start it unless the script has. For integrations with training loops."""
     run = _started or _start(framework, None, may_seed=False, adapter=adapter)  # by now, the script has set its own seeds
+    run._session.is_unasked = started_by_script is None
     _warn_about_versions(run._session.environment)  # it may have imported the trainer after keepstep.start()
     return run
 

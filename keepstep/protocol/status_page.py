@@ -42,7 +42,8 @@ _AT_PAUSE, _AT_ELASTIC, _AT_TRACE, _AT_PROGRESS = 128, 136, 144, 152
 _AT_RING = 160
 _AT_TIMES = _AT_RING + RING * _STEP.size  # also a ring, so that a kill while writing leaves the last step's entry intact
 _AT_METRICS = _AT_TIMES + RING * _TIMES.size  # sequence, length, text
-_METRICS_ROOM = SIZE - _AT_METRICS - 16
+_AT_LEFT_TRAINER = SIZE - 8
+_METRICS_ROOM = _AT_LEFT_TRAINER - _AT_METRICS - 16
 
 
 @dataclass(frozen=True)
@@ -73,6 +74,7 @@ class StatusView:
     progress: int = 0  # grows with each batch
     loaded_at: float | None = None  # when the script asked for its state
     problem: str | None = None  # why some metrics are left out
+    has_left_trainer: bool = False  # see ``StatusPage.leave_trainer``
 
 
 def metrics_fit(values: dict[str, float], nonfinite: dict[str, int]) -> bool:
@@ -126,6 +128,11 @@ class StatusPage:
     def attach(self) -> None:
         """Record that the script reports its steps, and that the calling thread trains."""
         self._put(_AT_ATTACHED, threading.get_native_id())
+        self._put(_AT_LEFT_TRAINER, 0)
+
+    def leave_trainer(self) -> None:
+        """Record that a script without KeepStep's calls does other work than training, until the next ``attach``."""
+        self._put(_AT_LEFT_TRAINER, 1)
 
     def detach(self) -> None:
         """Record that the script no longer reports its steps."""
@@ -250,6 +257,7 @@ class StatusPage:
             progress=self._get(_AT_PROGRESS),
             loaded_at=self._get_time(_AT_LOADED_AT) or None,
             problem=problem,
+            has_left_trainer=bool(self._get(_AT_LEFT_TRAINER)),
         )
 
     def _phase(self) -> RankPhase:

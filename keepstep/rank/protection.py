@@ -41,6 +41,12 @@ def step_down(report: ProtectionReport) -> None:
     print(f"keepstep: Protection: {report.level}. {report.text}", file=sys.stderr, flush=True)
 
 
+def leave_trainer() -> None:
+    """Call it when ``fit`` or ``train`` has returned. A script without KeepStep's calls may then be silent for any time."""
+    if session := _find_session():
+        session.leave_trainer()
+
+
 def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_session: bool) -> None:
     if environment.shm is None:
         return

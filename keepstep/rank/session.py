@@ -43,7 +43,8 @@ class Session:
         self.stages = Stages(environment, reporter.earlier.started_at if reporter.earlier else 0.0, framework.store, self.warn)
         self.agreement = Agreement(framework.store, place.rank, place.world_size, f"{environment.store_secret}/{place.generation}")
         self.stop = Stop(self.agreement, is_alone=place.world_size == 1 or framework.store is None)
-        self._failed = self._has_ended_stage = False
+        self.is_unasked = False  # a trainer's callback has started it, and the script has not called keepstep.start
+        self._failed = self._has_ended_stage = self._has_left_trainer = False
         self._new_stage(self.stages.job_steps)
         reporter.begin(framework, self.stages.job_steps, lambda: self.stage.parts)
 
@@ -56,7 +57,7 @@ class Session:
     def begin_stage(self, parts: dict[str, Any], elastic: bool) -> str:
         """End the current stage, and restore the next one into ``parts``. Return the ``Source`` of its state. Raises StateError."""
         self.end_stage()
-        self._take_script()
+        self.take_script()
         stage, environment = self.stage, self.environment
         stage.begin(parts)
         with self.reporter.phase(RankPhase.RESTORE):
@@ -84,7 +85,7 @@ class Session:
     def first_step(self) -> None:
         """Note that the stage trains in this process. Raises StateError if the script has skipped ``run.restore``."""
         stage = self.stage
-        self._take_script()
+        self.take_script()
         self.snapshots.overdue |= self.stages.has_others  # their restored state is about to be freed
         stage.first_step()
         self.reporter.first_step(self.framework)
@@ -120,10 +121,16 @@ class Session:
         if counting := sys.modules.get(COUNTING):
             counting.count_steps()
 
-    def _take_script(self) -> None:
-        """Undo ``release_script``."""
-        if self.stop.is_watched:
+    def leave_trainer(self) -> None:
+        if self.is_unasked and self.reporter.board:
+            self._has_left_trainer = True
+            self.reporter.board.leave_trainer()
+
+    def take_script(self) -> None:
+        """Undo ``release_script`` and ``leave_trainer``."""
+        if self.stop.is_watched and not self._has_left_trainer:
             return
+        self._has_left_trainer = False
         self.stop.is_watched = True
         if self.reporter.board:
             self.reporter.board.attach()

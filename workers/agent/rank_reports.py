@@ -59,6 +59,7 @@ def from_board(report: RankReport, board: StatusView, await_step: int) -> RankRe
         new_step_at=report.new_step_at or (min(new) if new else None),
         failed_at=board.failed_at,
         reports_steps=board.reports_steps,
+        has_left_trainer=board.has_left_trainer,
         elastic=board.elastic,
         nonfinite=tuple(board.nonfinite.items()),
         nonfinite_since=board.nonfinite_since or None,

@@ -237,6 +237,7 @@ class RankReport:
     protection: ProtectionReport | None = None  # if the rank knows that it has less than snapshots
     has_resume_arguments: bool = False  # its command got those of ``restart.resume``
     first_update: FirstUpdate | None = None  # only for rank 0, if ``counted``
+    has_left_trainer: bool = False  # its script has no KeepStep calls, so it cannot announce the work that follows
 
     @property
     def has_stepped_down(self) -> bool:

@@ -52,7 +52,7 @@ def check_hang(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
         return HangCheck(group, actions=(TakeStacks(asked_at),), look_again_at=max(asked_at + STACKS_S, now + REPEAT_S))
     if stacks is not None and (frozen := _frozen(needed(group, ranks), stacks)):
         return HangCheck(group, judge_hang(frozen, stacks, silent, certain=True), all_ranks=silent.over)
-    is_seen_from_outside = group.counted_step is not None or any(r.has_stepped_down for r in ranks)
+    is_seen_from_outside = group.counted_step is not None or any(r.has_stepped_down or r.has_left_trainer for r in ranks)
     certain = stacks is not None and is_certain(group.spec, ranks, stacks, _hung_before(group) or is_seen_from_outside)
     if silent.over or certain:
         return HangCheck(group, judge_hang(ranks, stacks or _received_stacks(seen, asked_at), silent, certain))

@@ -114,6 +114,8 @@ def has_served(group: Group, ranks: tuple[RankReport, ...]) -> bool:
 
 def _limit(group: Group, rank: RankReport) -> tuple[float, str]:
     """Return how many seconds a rank may go without a step in its phase, and the setting behind this limit."""
+    if rank.has_left_trainer and group.spec.timeouts.hang_s == "auto":
+        return math.inf, "timeouts.hang_s"
     start = (group.spec.timeouts.start_s, "timeouts.start_s")
     if rank.step is None or rank.phase in (RankPhase.START, RankPhase.RESTORE):  # the first step compiles and warms up
         return start

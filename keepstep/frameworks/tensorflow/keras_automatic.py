@@ -66,6 +66,7 @@ def fit_with_snapshots(call: FitCall) -> Any:
         raise SystemExit(0)  # the rest of the script would test or publish a half-trained model
     if callback.skipped:
         run._session.warn(EventReason.STATE_CHANGED, _SKIPPED, _SKIPPED)
+    run._session.leave_trainer()
     return history
 
 
@@ -74,6 +75,7 @@ class _AutomaticKeepStep(KeepStep):
 
     def on_train_begin(self, logs: Any = None) -> None:
         super().on_train_begin(logs)
+        self._run._session.take_script()  # this fit may continue the stage of the last one
         self._is_first_batch = True
         epochs = self.params["epochs"]
         if self._saved is not None and self._saved.get("epochs", epochs) > epochs:

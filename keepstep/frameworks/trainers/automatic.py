@@ -27,15 +27,18 @@ def hook_lightning(module: Any) -> None:
 
 def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) -> Any:
     from keepstep.lightning import KeepStep
+    from keepstep.rank.protection import leave_trainer
 
     if _fitting:  # a fit inside another one is part of that one's step
         return fit(trainer, *args, **options)
     trainer.callbacks = with_one(KeepStep, trainer.callbacks)  # Lightning replaces it if configure_callbacks returns one
     _fitting.append(trainer)
     try:
-        return fit(trainer, *args, **options)
+        result = fit(trainer, *args, **options)
     finally:
         _fitting.clear()
+    leave_trainer()
+    return result
 
 
 def is_added(callback: Any) -> bool:

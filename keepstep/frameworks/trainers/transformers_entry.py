@@ -12,7 +12,7 @@ from keepstep.frameworks.trainers.automatic import is_left_to_script
 from keepstep.frameworks.trainers.transformers_fallback import OwnCheckpoints, accept_own_output
 from keepstep.patches.transformers import ENTRY, OUTPUT_DIR
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.rank.protection import step_down
+from keepstep.rank.protection import leave_trainer, step_down
 
 UPGRADE = "Use transformers 4.51 or newer with torch 2.6 or newer, and the newest KeepStep"
 _OWN_TRAIN = ProtectionReport(
@@ -39,7 +39,10 @@ def _train(train: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: 
             _training.append(trainer)
             call.callback(_training.clear)
             resume_from_checkpoint = _protect(trainer, resume_from_checkpoint, call)
-        return train(trainer, resume_from_checkpoint, *args, **options)
+        result = train(trainer, resume_from_checkpoint, *args, **options)
+    if not _training:
+        leave_trainer()
+    return result
 
 
 def _is_new_training() -> bool:

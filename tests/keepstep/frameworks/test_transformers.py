@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import notes
+from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.warm import Warm
 
 pytestmark = pytest.mark.slow
@@ -67,6 +69,7 @@ def test_weights_logs_and_events_equal_those_of_the_script_alone(job: Job, optio
     assert (first_step(resumed), result(resumed)) == (9, result(alone))
     assert "single sample" not in job.log
     assert not job.warnings()
+    assert StatusPage.open(NodeFiles(job.shm).status_page(0)).read().has_left_trainer
 
 
 @exhaustive
@@ -139,6 +142,7 @@ def test_a_script_keeps_its_own_calls_around_a_trainer(job: Job) -> None:
     assert job.run("rounds")["rounds="] == "2"
     assert job.run("rounds", after=1)["rounds="] == "2"
     assert "Protection" not in job.log
+    assert not StatusPage.open(NodeFiles(job.shm).status_page(0)).read().has_left_trainer
 
 
 def test_a_restart_passes_the_scripts_check_only_for_a_folder_that_was_empty(job: Job) -> None:

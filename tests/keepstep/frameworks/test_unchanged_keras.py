@@ -10,6 +10,7 @@ import pytest
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import notes
+from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.frameworks.exact_resume import newest_complete_step
 from tests.keepstep.warm import Warm
 
@@ -39,9 +40,11 @@ def test_the_second_fit_resumes_and_the_job_says_what_may_differ(train: Train, s
     _, alone = train(f"{args} twice", KEEPSTEP_CALLBACKS="0")
     assert not warnings(shm)
     train(f"{args} twice kill:4")
+    assert not StatusPage.open(NodeFiles(shm).status_page(0)).read().has_left_trainer
     assert ["begins the epoch again" in text for text in warnings(shm)] == [True], warnings(shm)
     assert train(f"{args} twice renamed", step=8) == ([4, 5], alone)
     assert "skipped a fit" in warnings(shm)[-1]
+    assert StatusPage.open(NodeFiles(shm).status_page(0)).read().has_left_trainer
 
 
 @pytest.mark.parametrize("package", ["keras", pytest.param("tf_keras", marks=pytest.mark.exhaustive)])

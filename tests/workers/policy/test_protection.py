@@ -135,3 +135,10 @@ def test_a_later_stage_without_snapshots_has_no_deadline_for_steps() -> None:
     ranks = [rank(n, restored=30, reports_steps=False, protection=FALLBACK) for n in range(2)]
     after = decide(group(Stage.TRAINING), ranks)
     assert (silence(after, ranks_seen(*ranks), after.ranks, NOW).limit, after.may_hold_state) == (math.inf, True)
+
+
+@pytest.mark.parametrize(("hang_s", "limit"), [("auto", math.inf), (7.0, 7.0)])
+def test_only_the_users_limit_applies_to_the_work_after_a_trainer(hang_s: float | str, limit: float) -> None:
+    ranks = [rank(n, has_left_trainer=True) for n in range(2)]
+    after = decide(group(Stage.TRAINING, given=spec(hang_s=hang_s)), ranks)
+    assert silence(after, ranks_seen(*ranks), after.ranks, NOW).limit == limit
