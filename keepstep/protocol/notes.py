@@ -23,7 +23,7 @@ NOTE_REASONS = frozenset({
     EventReason.COLD_START, EventReason.FP32_NOT_FORCED, EventReason.LOOP_STARTS_OVER, EventReason.RANKS_NOT_JOINED,
     EventReason.RECORD_INCOMPLETE, EventReason.RESIZE_REFUSED, EventReason.SETTINGS_CHANGED, EventReason.SNAPSHOTS_DEGRADED,
     EventReason.STAGE_STARTED, EventReason.STATE_CHANGED, EventReason.STATE_NOT_SAVED, EventReason.STORE_UNPROTECTED,
-    EventReason.STRANGER_CONNECTED, EventReason.UNTESTED_VERSION, EventReason.VARIABLE_IGNORED,
+    EventReason.STRANGER_CONNECTED, EventReason.UNTESTED_VERSION, EventReason.VARIABLE_IGNORED, EventReason.STARTED_OVER,
 })  # fmt: skip
 MAX_PER_REASON = 200  # on one node
 RankNote = tuple[int, EventReason, str]  # rank, reason, text

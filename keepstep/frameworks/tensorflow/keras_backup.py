@@ -17,9 +17,11 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.frameworks.tensorflow.keras_call import FitCall
+from keepstep.protocol.notes import leave_note
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.protection import step_down
+from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import StateError
 from keepstep.stages.caller import find_caller
 
@@ -55,7 +57,15 @@ def tolerate_torn_backup(begin: Any, logs: Any = None) -> None:
     try:
         begin(logs)
     except (OSError, KeyError, json.JSONDecodeError) as error:
-        print(f"keepstep: BackupAndRestore cannot read its backup, so training goes on without it: {error!r}", file=sys.stderr, flush=True)
+        _warn_started_over(f"BackupAndRestore cannot read its backup, so training goes on without it: {error!r}")
+
+
+def _warn_started_over(text: str) -> None:
+    """The coordinator cannot notice it, because such a fit may show no steps."""
+    print(f"keepstep: {text}", file=sys.stderr, flush=True)
+    environment = read_environment()
+    if environment.shm:
+        leave_note(environment.shm, environment.place.rank, EventReason.STARTED_OVER, str(environment.place.generation), text)
 
 
 class _FitBackups:
@@ -100,6 +110,10 @@ class _FitBackups:
                 print(f"keepstep: Cannot load the backup {backup}: {error!r}", file=sys.stderr, flush=True)
         if backups:
             raise StateError(f"fit: no backup in {self._folder} can be loaded. The log says why. To start over, delete that folder")
+        if self._folder.exists():
+            _warn_started_over("A fit started over, because it had no backup yet. Backups follow only whole epochs, so use shorter ones")
+        with contextlib.suppress(OSError):  # the first backup reports it
+            self._folder.mkdir(parents=True, exist_ok=True)
         return False
 
     def _load(self, backup: Path) -> bool:

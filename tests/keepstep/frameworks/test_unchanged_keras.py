@@ -56,6 +56,14 @@ def test_a_torn_backup_and_a_broken_patch_do_no_harm_and_a_stop_ends_the_script(
     assert train("keras torn broken_timing stop:1") == ([0, 1], None)
     assert newest_complete_step(shm, 1) == 3
     assert any("tensorflow.data_timing" in text for text in warnings(shm))
+    assert any("cannot read its backup" in text for text in warnings(shm))
+
+
+@pytest.mark.exhaustive
+def test_a_fit_that_had_no_backup_says_that_it_started_over(train: Train, shm: Path) -> None:
+    for expected in (False, True):
+        train("keras at_once kill:0")
+        assert any(reason == "StartedOver" for _, reason, _ in notes(shm, ()).values()) == expected
 
 
 @pytest.mark.exhaustive
