@@ -64,6 +64,7 @@ class Session:
             saved = stage.load(parts, elastic, environment.place.rank)
             if environment.shm:
                 self.snapshots.writer = SnapshotWriter(environment.shm, environment.place, stage.job_steps, environment.neighbor)
+                self.snapshots.is_optional = self.is_unasked and not (environment.restore or environment.trial or self.stages.has_others)
                 stage.watch_script(environment.place.world_size)
                 if saved:
                     self.snapshots.resume(saved.own)

@@ -63,6 +63,7 @@ class Snapshots:
         self.interval = SnapshotInterval(environment.snapshot_every, agreed=agreement.common)
         self.newest_step = self.regular_step = 0  # the job's steps of this stage's newest snapshot, and of its loop's newest
         self.overdue = False  # a snapshot was due while ranks were out of step
+        self.is_optional = False  # training goes on if not even the first one fits
         self._pin_overdue = False
         self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
@@ -116,7 +117,7 @@ class Snapshots:
             try:
                 self._take(pin or (stops and verdict is not None), is_regular=True, is_last=stops)
             except NoRoomForSnapshots as error:
-                if self._environment.unprotected:
+                if self._environment.unprotected or (self.is_optional and not self.newest_step):
                     self._give_up(error)
                     publish_protection(self._environment, NO_ROOM)
                     return

@@ -31,6 +31,15 @@ def train_with_snapshots():
         if (generation, run.steps) == (0, 4):
             os.kill(os.getpid(), signal.SIGKILL)
 """
+TRAINER_WITHOUT_ROOM = """
+import shutil, types, keepstep.run
+shutil.disk_usage = lambda _: types.SimpleNamespace(free=0)
+run = keepstep.run.current_or_start("plain")
+for fold in range(2):
+    run.restore(state={"w": 0})
+    while run.steps < 6:
+        run.step(state={"w": run.steps})
+"""
 UNSEEDED_SGD = """
 import torch
 if generation == 2:
@@ -99,6 +108,11 @@ def test_stepping_down_never_ignores_a_saved_state(run_job: Any) -> None:
 def test_the_saved_state_may_belong_to_a_later_stage(run_job: Any) -> None:
     report = run_job("keepstep.start()\nfall_back()\ntrain_with_snapshots()")
     assert (report.outcome, report.resumed_step, report.step, report.protection.report.level) == ("SUCCEEDED", 4, 6, "snapshots")
+
+
+def test_a_trainer_goes_on_without_room_for_its_first_snapshot(run_job: Any) -> None:
+    report = run_job(TRAINER_WITHOUT_ROOM, every_steps=2)
+    assert (report.outcome, report.generation, report.step, report.protection.report.level) == ("SUCCEEDED", 0, 12, "none"), report.message
 
 
 def test_sigterm_ends_a_script_that_has_stepped_down(run_job: Any) -> None:
