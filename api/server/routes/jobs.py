@@ -180,6 +180,7 @@ def fingerprint(spec: JobSpec) -> str:
     """Return a hash that is the same for equivalent specs, even if a later version adds fields. Covers only the names of secrets, because a
     short value could be guessed from its hash."""
     known = without_values(spec)[0].model_dump(mode="json", exclude_defaults=True)
+    known["framework"] = spec.framework  # it had no default in release 0.2
     if spec.resources.gpus_per_node:  # then asking for one rank differs from leaving that open
         known["resources"] |= spec.resources.model_dump(include=set(FOLLOW_GPUS), exclude_unset=True)
     return hashlib.sha256(json.dumps(known, sort_keys=True).encode()).hexdigest()
