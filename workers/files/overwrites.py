@@ -77,7 +77,7 @@ class OverwriteGuard:
             except (Changed, PermissionError):
                 missed.append(name)
         if missed:
-            text = f"these files have no copy from before the restart, because they changed first or are unreadable: {show_names(missed)}"
+            text = f"these files have no copy from before the restart, because they changed first or are private: {show_names(missed)}"
             self._say(text, EventReason.RECORD_INCOMPLETE)
 
     def keep_overwritten(self, tick: Tick, thorough: bool = False) -> None:
@@ -137,6 +137,8 @@ class OverwriteGuard:
         return chosen
 
     def _copy(self, name: str, info: os.stat_result, earlier: os.stat_result | None, tick: Tick) -> None:
+        if is_below(name, OUTSIDE) and not info.st_mode & (stat.S_IRGRP | stat.S_IROTH):
+            raise PermissionError(f"{show_name(name)} is private")  # the whole project could download the copy
         if earlier and not self._has_survived(name, earlier, tick, thorough=True):
             self._keep([name])
         with self._files.creating(f"{self._top}/{name}") as temporary:

@@ -27,9 +27,10 @@ from workers.files.checkpoint_rules import OwnCheckpoint, find_gap, sort_newest_
 from workers.files.formats import is_whole
 from workers.files.mirror import Writing
 from workers.files.overwrites import MAX_SEARCHED, Say
-from workers.files.script_files import BACKUP, GB, OUTSIDE, SCRIPT_TOPS, ScriptFiles, describe_limit, show_name
+from workers.files.script_files import BACKUP, GB, KEPT, OUTSIDE, SCRIPT_TOPS, ScriptFiles, describe_limit, show_name
 from workers.files.tree import Changed, Tick, is_below
 
+DELETED = f"{KEPT}/deleted"
 RECORD = "record.json"
 RECORD_BYTES = 32 << 20
 FILE_SETTLES_S = 1.0  # a script that fails in a save closes the file before it ends
@@ -203,6 +204,14 @@ class OwnCheckpoints:
         self.files.move(name, target)
         return target
 
+    def retire_backup(self, backup: OwnCheckpoint) -> None:
+        """Stop resuming from the backup, but leave it to the user: it may be the last good state. It replaces the last such one."""
+        self.files.remove(DELETED)
+        self.files.move(backup.stored_at, f"{DELETED}/{backup.name}")
+        self.replace_backup(None)
+        text = f"the script deleted its checkpoint {backup.path}, so a restart will not use it. `keepstep download` has a copy in {DELETED}"
+        self.say(text, EventReason.FILES_KEPT)
+
     def replace_backup(self, backup: OwnCheckpoint | None) -> None:
         self.save(replace(self.record, backup=backup))
         for folder in self.files.root.child(BACKUP).folders():
@@ -234,8 +243,8 @@ class CheckpointWatch:
                 return
             newest = found[0]
             if newest.stored_at != newest.name:
-                if self._has_gap_lasted("it is missing", now, FOLDER_SETTLES_S):  # the script has deleted it on purpose
-                    own.replace_backup(None)
+                if self._has_gap_lasted("it is missing", now, FOLDER_SETTLES_S):  # the script has probably deleted it on purpose
+                    own.retire_backup(newest)
                 return
             if newest.fingerprint != self.doubtful:
                 self.doubtful = None

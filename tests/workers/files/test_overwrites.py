@@ -114,3 +114,14 @@ def test_a_hidden_place_is_not_copied_even_if_the_job_names_it(job: Job, tmp_pat
     token.parent.mkdir()
     token.write_text("secret")
     assert not job.restart(1, str(token), str(token.parent)).has_copies
+
+
+def test_a_private_file_outside_is_named_but_not_copied(job: Job, tmp_path: Path) -> None:
+    token = tmp_path / "token"
+    token.write_text("first")
+    token.chmod(0o600)
+    guard = job.restart(1, f"--token-file={token}")
+    token.write_text("second")
+    guard.release(tick)
+    assert job.kept() == {}
+    assert job.said[0].endswith(f"are private: {token}")

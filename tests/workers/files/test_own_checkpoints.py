@@ -110,6 +110,19 @@ def test_a_file_that_was_torn_in_place_is_put_back(tmp_path: Path, when: str, pa
         script.save({path: b""})
 
 
+def test_the_backup_of_a_deleted_checkpoint_stays_available(tmp_path: Path) -> None:
+    script = Script(tmp_path, "last.pt")
+    script.save({"last.pt": ZIP})
+    script.look()
+    (script.work / "last.pt").unlink()
+    script.look()
+    script.now += int(FOLDER_SETTLES_S)
+    script.look()
+    assert script.restart() is None
+    assert (tmp_path / "kept/deleted/work/last.pt").read_bytes() == ZIP
+    assert "deleted its checkpoint last.pt" in script.said[-1]
+
+
 def test_an_open_file_never_replaces_the_backup(tmp_path: Path) -> None:
     script = Script(tmp_path, "last")
     script.save({"last": b"whole"})
