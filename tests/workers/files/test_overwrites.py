@@ -92,7 +92,7 @@ def test_ranks_may_start_before_large_copies_and_a_lost_race_is_reported(job: Jo
     guard.hold((), tick, before_slow_copy=lambda: job.write(log="new", large="new"))
     guard.release(tick)
     assert job.kept() == {"1/work/log": "old rows"}
-    assert job.said[0].endswith("changed first or are unreadable: work/large")
+    assert job.said[0].endswith("changed first or are private: work/large")
 
 
 @pytest.mark.parametrize("in_container", [False, True])
