@@ -13,7 +13,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator, KeysView
 from types import MethodType
-from typing import Any, TypeVar
+from typing import IO, Any, TypeVar
 
 from keepstep.patches.python import VARIABLE_READS
 
@@ -24,7 +24,7 @@ ARGV = "sys.argv"  # among the names of variables
 
 def in_fork(function: Callable[[], T], crashed: str) -> T | str:
     """Call ``function`` in a fork and return its result, which must fit JSON. Return ``crashed`` if there is none."""
-    with open(os.memfd_create("result"), "w+") as file:  # unlike a pipe, it needs no wait for what the fork leaves running
+    with _open_memory_file() as file:  # unlike a pipe, it needs no wait for what the fork leaves running
         sys.stdout.flush()
         if (pid := os.fork()) == 0:
             try:
@@ -35,6 +35,12 @@ def in_fork(function: Callable[[], T], crashed: str) -> T | str:
         os.waitpid(pid, 0)
         file.seek(0)
         return json.loads(text) if (text := file.read()) else crashed
+
+
+def _open_memory_file() -> IO[str]:
+    if hasattr(os, "memfd_create"):  # some of conda's builds of Python lack it
+        return open(os.memfd_create("result"), "w+")
+    return tempfile.TemporaryFile("w+", dir="/dev/shm")
 
 
 @contextlib.contextmanager

@@ -1,0 +1,17 @@
+"""A launcher tries imports in a fork."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+PROGRAM = """
+import os
+vars(os).pop("memfd_create", None)
+from keepstep.launcher.side_effects import in_fork
+print(in_fork(lambda: [1], "crashed"), in_fork(lambda: 1 / 0, "crashed"))
+"""
+
+
+def test_a_fork_returns_its_result_in_a_python_without_memfd() -> None:
+    assert subprocess.check_output([sys.executable, "-c", PROGRAM], text=True) == "[1] crashed\n"
