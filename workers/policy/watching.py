@@ -67,6 +67,8 @@ def silence(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now:
         return None
     if not (group.expects_steps or any(r.reports_steps for r in ranks)):
         return _unreported_silence(group, seen, alive, now)
+    if group.spec.timeouts.hang_s == "auto" and any(r.has_left_trainer for r in alive.values()):
+        return _unreported_silence(group, seen, alive, now)
     age = _age(group, seen, alive, now, lambda status: status.silent)
     idle = _age(group, seen, alive, now, lambda status: status.silent | status.idle) if group.spec.timeouts.hang_s == "auto" else age
     limit, name = max(_limit(group, r) for r in alive.values())
@@ -114,8 +116,6 @@ def has_served(group: Group, ranks: tuple[RankReport, ...]) -> bool:
 
 def _limit(group: Group, rank: RankReport) -> tuple[float, str]:
     """Return how many seconds a rank may go without a step in its phase, and the setting behind this limit."""
-    if rank.has_left_trainer and group.spec.timeouts.hang_s == "auto":
-        return math.inf, "timeouts.hang_s"
     start = (group.spec.timeouts.start_s, "timeouts.start_s")
     if rank.step is None or rank.phase in (RankPhase.START, RankPhase.RESTORE):  # the first step compiles and warms up
         return start

@@ -142,3 +142,11 @@ def test_only_the_users_limit_applies_to_the_work_after_a_trainer(hang_s: float 
     ranks = [rank(n, has_left_trainer=True) for n in range(2)]
     after = decide(group(Stage.TRAINING, given=spec(hang_s=hang_s)), ranks)
     assert silence(after, ranks_seen(*ranks), after.ranks, NOW).limit == limit
+
+
+def test_the_limit_for_silence_applies_after_a_trainer() -> None:
+    ranks = [rank(n, has_left_trainer=True) for n in range(2)]
+    after = decide(group(Stage.TRAINING, given=spec(hang_s="auto", silence_s=5.0)), ranks)
+    seen = ranks_seen(*ranks)
+    agents = tuple(replace(agent, status=replace(agent.status, quiet={0: 6.0, 1: 6.0})) for agent in seen.agents)
+    assert silence(after, replace(seen, agents=agents), after.ranks, NOW).over
