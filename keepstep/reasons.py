@@ -127,7 +127,7 @@ class EventReason(StrEnum):
     STAGE_STARTED = "StageStarted"  # the script begins another training
     FRAMEWORK_REPLACED = "FrameworkReplaced"  # the job's packages need another version of a framework than the installed one
     COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one, or must import a library itself
-    VARIABLE_IGNORED = "VariableIgnored"  # the script set a variable after KeepStep preloaded its library, or `env` cannot be expanded
+    VARIABLE_IGNORED = "VariableIgnored"  # a variable came after its library's preload or cannot expand, or a rank's arguments differ
     SECRET_NOT_MASKED = "SecretNotMasked"  # a secret is too short to be masked in logs and messages
     SCRIPT_NOT_FOUND = "ScriptNotFound"  # the job was accepted, but the script of its command is not in its code
     UNTESTED_VERSION = "UntestedVersion"  # KeepStep is not tested with this version of a library, or one of its patches does not fit

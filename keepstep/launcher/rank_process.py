@@ -36,6 +36,7 @@ from keepstep.rank.claim import has_joined
 from keepstep.rank.errors import report_error, write_error
 from keepstep.rank.program import cold_command, parse_python, run
 from keepstep.reasons import EventReason
+from keepstep.stages.arguments import RESUME_VARIABLE
 
 CANNOT_START = 125  # exit code of a rank whose own setup failed
 _PR_SET_PTRACER = 0x59616D61
@@ -67,8 +68,9 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     _allow_tracing()
     command = rank_command(config.framework, config.command, int(order.env.get("LOCAL_RANK", 0)))
     command = add_arguments(command, order.arguments)
-    if order.arguments and any(ARGV in read for read in READS.values()):  # a preloaded library has taken the arguments without these
-        cold = True
+    if order.arguments:
+        os.environ[RESUME_VARIABLE] = json.dumps(order.arguments)
+        cold = cold or any(ARGV in read for read in READS.values())  # a preloaded library has taken the arguments without these
     program = parse_python(command)
     sitecustomize.export_hooks()
     if program is None:

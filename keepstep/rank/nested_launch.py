@@ -18,11 +18,18 @@ from dataclasses import asdict, dataclass
 
 from keepstep.launcher.process_tree import os_state
 from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE, RankConfig, read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.claim import refuse_launcher
+from keepstep.reasons import EventReason
+from keepstep.stages.keys import stable_words
 
 POLL_S = 0.02
+_OTHER_ARGUMENTS = (
+    "The ranks of a node gave their launch tools different commands, but all run that of the first rank. "
+    "If each should do other work, start it with python instead, or set resources.processes_per_node to 1"
+)
 _EACH_RANK = (
     "keepstep: Each rank runs the job's whole command, and its launch tool starts only that rank's process. "
     'To run another line once per node, write: if [ "$LOCAL_RANK" = 0 ]; then ...; fi'
@@ -44,7 +51,11 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
     if config.place.rank == 0 and config.place.local_world_size > 1:
         print(_EACH_RANK, file=sys.stderr, flush=True)
     earlier_barriers = _read_arrival(config, config.place.rank).barriers
-    command = _wait_for_node(config, command)  # those of other ranks may differ, as with --output_dir out/$(date +%s)
+    asked = command
+    command = _wait_for_node(config, asked)  # those of other ranks may differ, as with --output_dir out/$(date +%s)
+    if stable_words(command) != stable_words(asked):
+        print(f"keepstep: {_OTHER_ARGUMENTS}", file=sys.stderr, flush=True)
+        leave_note(_files(config).shm, config.place.rank, EventReason.VARIABLE_IGNORED, _OTHER_ARGUMENTS, _OTHER_ARGUMENTS)
     own_command = [word.replace("${local_rank}", str(config.place.local_rank)) for word in command]
     code = subprocess.call(own_command, env={**env, LAUNCH_VARIABLE: str(earlier_barriers)})
     if code == -signal.SIGKILL:

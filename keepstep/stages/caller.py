@@ -17,6 +17,7 @@ from typing import Any
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE
 from keepstep.rank.loops import surroundings
 from keepstep.rank.user_code import locals_of, user_frames
+from keepstep.stages.arguments import read_arguments
 from keepstep.stages.keys import StageKey, stable_words
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
@@ -50,7 +51,7 @@ def find_caller() -> Caller:
     job = os.environ.get("KEEPSTEP_JOB_ID", "")
     if name := os.environ.get(NAME_VARIABLE, ""):
         return Caller(StageKey(job, _hash(name), program=_hash(name), shell="named"), name, frozenset(loops))
-    argv = [word for word in sys.orig_argv[1:] if not word.startswith(("--local_rank=", "--local-rank="))]  # all ranks need the same key
+    argv = [word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))]  # all ranks need the same key
     shell, variables = _shell()
     key = StageKey(
         job,

@@ -13,6 +13,7 @@ import socket
 import sys
 from collections import Counter
 
+from keepstep.stages.arguments import read_arguments
 from keepstep.stages.keys import stable_words
 
 _MONTHS = "Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec"
@@ -39,7 +40,7 @@ def next_key(*names: object) -> str | None:
     if not job or (processes and processes.parent_process()):
         return None
     folders = "|".join([rf"/\S*{re.escape(job)}[^/]*", *map(re.escape, filter(None, [os.environ.get("TMPDIR")]))])  # they move with the job
-    words = [stable_name(re.sub(folders, "", str(word)), socket.gethostname()) for word in (*stable_words(sys.orig_argv[1:]), *names)]
+    words = [stable_name(re.sub(folders, "", str(word)), socket.gethostname()) for word in (*stable_words(read_arguments()), *names)]
     text = repr([os.environ.get("KEEPSTEP_RANK"), *words])
     _opened[text] += 1
     return f"{job}-{hashlib.sha256(f'{text}{_opened[text]}'.encode()).hexdigest()[:8]}"

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+
 import pytest
 
 from keepstep.frameworks.trackers.identity import stable_name
+from keepstep.stages.arguments import RESUME_VARIABLE
 
 
 @pytest.mark.parametrize(
@@ -24,3 +29,12 @@ from keepstep.frameworks.trackers.identity import stable_name
 )
 def test_names_count_without_times_and_hosts(before: str, after: str, same: bool) -> None:
     assert (stable_name(before, "gpu-1") == stable_name(after, "gpu-2")) == same
+
+
+def test_the_arguments_of_a_resume_open_no_new_run() -> None:
+    def find_key(*arguments: str, added: str = "[]") -> bytes:
+        program = "from keepstep.frameworks.trackers.identity import next_key; print(next_key())"
+        env = os.environ | {"KEEPSTEP_JOB_ID": "job-a", RESUME_VARIABLE: added}
+        return subprocess.check_output([sys.executable, "-c", program, *arguments], env=env)
+
+    assert find_key("lr=1") == find_key("--load", "a.pt", "lr=1", added='["--load", "a.pt"]') != find_key("--load", "a.pt", "lr=1")

@@ -106,6 +106,7 @@ def run_job(home: Path, script: str, **changes: Any) -> tuple[list[str], list[Fa
 def test_a_tool_in_a_shell_script_goes_on_after_a_kill(tmp_path: Path, tool: str, ranks: int, expected: list[str]) -> None:
     results, classes, logs = run_job(tmp_path, COUNTS, command=("bash", "-c", AROUND_TOOL.format(tool)), processes_per_node=ranks)
     assert (results, classes) == (expected, [FailureClass.INFRASTRUCTURE]), logs
+    assert ("gave their launch tools different commands" in logs) == (ranks > 1)
     assert ("Set resources.processes_per_node to 2" in logs) == (len(expected) > ranks)
 
 

@@ -1,0 +1,20 @@
+"""The arguments by which a stage or a tracker's run is recognized after a restart."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+
+RESUME_VARIABLE = "KEEPSTEP_RESUME_ARGUMENTS"  # those that ``restart.resume`` has added to the job's command, as JSON
+
+
+def read_arguments() -> list[str]:
+    """Return this interpreter's arguments, without those that KeepStep has added."""
+    words = sys.orig_argv[1:]
+    added = json.loads(os.environ.get(RESUME_VARIABLE, "[]"))
+    for start in reversed(range(len(words))):
+        end = start + len(added)
+        if words[start:end] == added:
+            return words[:start] + words[end:]
+    return words
