@@ -125,7 +125,7 @@ class EventReason(StrEnum):
     CURVE_JUMPED = "CurveJumped"  # a loss or a learning rate did not continue where it was before a restart
     LONG_PAUSE = "LongPause"  # no step for a while. The message says which rank is busy and where, which GPU is not free, or for how long
     STAGE_STARTED = "StageStarted"  # the script begins another training
-    FRAMEWORK_REPLACED = "FrameworkReplaced"  # the job's packages need another version of a framework than the installed one
+    PACKAGE_CONFLICT = "PackageConflict"  # the job's packages replace an installed framework, are held back by one, or break a package
     COLD_START = "ColdStart"  # the script needs a new interpreter instead of a warm one, or must import a library itself
     VARIABLE_IGNORED = "VariableIgnored"  # a variable came after its library's preload or cannot expand, or a rank's arguments differ
     SECRET_NOT_MASKED = "SecretNotMasked"  # a secret is too short to be masked in logs and messages

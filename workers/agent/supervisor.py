@@ -183,8 +183,8 @@ class Supervisor:
                     self.preparation.work = work
                     self.ranks.runtime = await in_thread(prepare_node, self.preparation, self.index == self.spec.lineup[0])
                     self.ranks.notes += [(0, EventReason.SETTINGS_CHANGED, text) for text in self.preparation.changed_inputs.values()]
-                    if self.preparation.replaced_frameworks:
-                        self.ranks.notes.append((0, EventReason.FRAMEWORK_REPLACED, self.preparation.replaced_frameworks))
+                    if self.preparation.package_conflicts:
+                        self.ranks.notes.append((0, EventReason.PACKAGE_CONFLICT, self.preparation.package_conflicts))
                 if self.spec.warm and not self.spec.in_container:  # a container belongs to one job
                     self.ranks.warm = WarmLauncher(node_folder(), base_of(self.spec.framework), self.ranks.runtime, self._cgroups)
                 self._make_folders()

@@ -55,7 +55,7 @@ class Preparation:
         self.work = tmp  # the working directory, once it exists
         self.doing = ""  # for users; empty until there is real work, and after it
         self.changed_inputs: dict[str, str] = {}  # of a retry: a sentence for users, by name
-        self.replaced_frameworks = ""  # a sentence for users, if the runtime hides installed ones
+        self.package_conflicts = ""  # for users, if the job's packages do not fit the inherited ones
         self._node, self._changed, self._mask = node, changed, Mask(secrets.values())
         self._deadline = time.monotonic() + spec.timeouts.prepare_s
         self._log, self._stored = b"", b""

@@ -24,6 +24,7 @@ from packaging.version import Version
 
 import keepstep
 from keepstep.frameworks.site.sitecustomize import PATH_LINE
+from keepstep.protocol.sanitizing import cut_text
 from workers.checkpoint.storage import open_folder, read_small
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import bundle, lock
@@ -39,6 +40,7 @@ from workers.preparation.uv import Uv, end_search_at
 KEEPSTEP = Path(keepstep.__file__).parent
 PACKAGES = "packages.txt"  # beside the environment, and in the folder of a job with ``setup``
 LIFE_S = 20 * 86400.0  # systemd-tmpfiles deletes files in /var/tmp after 30 days
+SHOWN_CONFLICTS = 800  # characters
 READ_ONLY = shlex.quote("keepstep: other jobs share this environment; add packages to `runtime.packages` in the job spec")
 
 
@@ -60,23 +62,30 @@ def prepare_runtime(preparation: Preparation, runtime: RuntimeSpec, is_first: bo
     if runtime.setup:
         _require_same_packages(preparation, (folder / PACKAGES).read_text())
     if runtime.inherits and is_first:
-        _report_replaced(preparation, interpreter, folder / f"venv/lib/python{interpreter.minor}/site-packages")
+        replaced = _describe_replaced(interpreter, folder / f"venv/lib/python{interpreter.minor}/site-packages")
+        preparation.package_conflicts = _summarize([*replaced, *locked.warnings])
     preparation.log(f"the runtime is {folder / 'venv'}")
     python, env = str(folder / "venv/bin/python"), _variables(preparation, folder / "venv", runtime, interpreter)
     return Runtime((), python, env) if image is None else Runtime(image.prefix, python, env, image.env, image.hidden)
 
 
-def _report_replaced(preparation: Preparation, base: Interpreter, site: Path) -> None:
+def _describe_replaced(base: Interpreter, site: Path) -> list[str]:
     """Name the frameworks of ``base`` that the job's own packages hide."""
     modules = tuple(module for module in base.frameworks if (site / module / "__init__.py").exists() or any(site.glob(f"{module}-*-info")))
     if not modules:
-        return
+        return []
     own = Interpreter(base.path, base.version, (str(site),), modules)
-    preparation.replaced_frameworks = (
+    return [
         f"The job's packages need {_list_versions(own, modules)}, so it does not use the installed {_list_versions(base, modules)}. "
-        "If you did not intend that, loosen the versions in `runtime`; `keepstep logs --preparation` shows any conflict"
-    )
-    preparation.log(preparation.replaced_frameworks)
+        "If you did not intend that, loosen the versions in `runtime`"
+    ]
+
+
+def _summarize(conflicts: list[str]) -> str:
+    if not conflicts:
+        return ""
+    shown = cut_text(". ".join(map(str, conflicts)), SHOWN_CONFLICTS)
+    return f"{shown}. `keepstep logs --preparation` shows all conflicts"
 
 
 def _list_versions(interpreter: Interpreter, modules: tuple[str, ...]) -> str:
@@ -138,7 +147,7 @@ def _build(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock,
     if runtime.setup:  # it may edit installed files, and hard links would spread that to other environments
         env["UV_LINK_MODE"] = "copy"
     if locked.packages:
-        _install(uv, lock.with_secrets(locked, uv.secrets), code, env)
+        uv.install(locked, ["--python", str(venv)], code, env)
     if runtime.inherits:
         _add_scripts(venv, interpreter)
     if runtime.setup:
@@ -146,16 +155,6 @@ def _build(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, locked: Lock,
     _write_pip(venv, f'case $1 in list|show|freeze|check) exec {shlex.quote(uv.program)} pip "$@";; esac; echo {READ_ONLY} >&2; exit 1')
     (folder / PACKAGES).write_text(_packages(folder))
     _freeze(folder)
-
-
-def _install(uv: Uv, locked: Lock, code: Path, env: dict[str, str]) -> None:
-    options = ["--no-deps", "--python", env["VIRTUAL_ENV"], "--preview-features", "pylock"]
-    options += [f"--refresh-package={name}" for name in lock.outside_folders(locked)]
-    if locked.indexes:  # uv takes the logins from them
-        env = env | {"UV_EXTRA_INDEX_URL": " ".join([*locked.indexes, *uv.variables.get("UV_EXTRA_INDEX_URL", "").split()])}
-    (file := code / "pylock.keepstep.toml").write_text(locked.text)
-    uv.run("pip", "install", "-r", file.name, *options, cwd=code, what="runtime: cannot install the packages", env=env)
-    file.unlink()  # it may have secrets
 
 
 def _check_inherited(locked: Lock, interpreter: Interpreter) -> None:

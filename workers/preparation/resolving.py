@@ -9,10 +9,9 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from importlib.metadata import Distribution
+from importlib.metadata import Distribution, distributions
 from pathlib import Path
 
-from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
@@ -20,7 +19,7 @@ from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.frameworks.versions import TESTED
 from workers.checkpoint.storage import open_folder, read_small
 from workers.contract.group_spec import RuntimeSpec
-from workers.preparation import bundle, lock
+from workers.preparation import bundle, conflicts, lock
 from workers.preparation.context import Preparation, UnusableJob
 from workers.preparation.interpreter import Interpreter, find_interpreter, write_stand_ins
 from workers.preparation.lock import Lock
@@ -103,12 +102,21 @@ def _resolve(preparation: Preparation, uv: Uv, runtime: RuntimeSpec, interpreter
     available = {name: str(Version(package.version)) for name, package in installed.items()}
     preferred = available | (earlier.versions if earlier else {})  # a retry keeps the versions of its parent
     kept = [name for name in frameworks if name in available and preferred[name] == available[name]]
-    found = _keep_installed(kept, partial(_compile, uv, wanted, interpreter, available, earlier, code), preparation.log)
+    resolve = partial(_compile, uv, wanted, interpreter, available, earlier, code)
+    found, kept = _keep_installed(kept, resolve, preparation.log)
+    warnings = _find_held_back(found, wanted, resolve) if kept else []
+    if more := _fit_leftovers(uv, replace(found, indexes=wanted.indexes), interpreter, installed, code):
+        wanted.lines += more
+        try:
+            found = resolve(kept)
+        except UnusableJob:
+            warnings.append(f"The job's packages may fail without {', '.join(more)}, which KeepStep cannot install. If so, don't inherit")
+    warnings += conflicts.describe_broken(found, installed)
     if name := lock.keep_allowed_files(found, wanted.hashes):
         raise UnusableJob(f"runtime: the index has no file of {name} with a hash that your requirements allow; check where it comes from")
     sources = sorted({str(path.relative_to(code)) for word in lock.sources(found.packages, runtime.setup) for path in _named(code, word)})
     found = replace(found, sources=sources, sources_sha256=bundle.digest(spec.bundle_url, sources))
-    return lock.without_secrets(replace(found, indexes=wanted.indexes, warnings=_broken_by(found, installed)), uv.secrets)
+    return lock.without_secrets(replace(found, indexes=wanted.indexes, warnings=warnings), uv.secrets)
 
 
 def _missing_frameworks(framework: str, asked: set[str], importable: list[str]) -> list[str]:
@@ -121,11 +129,13 @@ def _missing_frameworks(framework: str, asked: set[str], importable: list[str]) 
     return missing
 
 
-def _keep_installed(names: list[str], resolve: Callable[[list[str]], Lock], log: Callable[[str], None]) -> Lock:
-    """Return a lock that replaces only those of ``names`` that the job's requirements rule out. ``resolve`` gets the ones to keep."""
+def _keep_installed(names: list[str], resolve: Callable[[list[str]], Lock], log: Callable[[str], None]) -> tuple[Lock, list[str]]:
+    """Return a lock that replaces only those of ``names`` that the job's requirements rule out, and the names that it keeps.
+
+    ``resolve`` gets the ones to keep."""
     if names:
         with contextlib.suppress(UnusableJob):
-            return resolve(names)
+            return resolve(names), names
         log("trying again, now with other versions of the installed frameworks too")
     found = resolve([])
     kept: list[str] = []
@@ -134,7 +144,33 @@ def _keep_installed(names: list[str], resolve: Callable[[list[str]], Lock], log:
             if any(package["name"] == name for package in found.packages):
                 found = resolve([*kept, name])
             kept.append(name)
-    return found
+    return found, kept
+
+
+def _find_held_back(found: Lock, wanted: Wanted, resolve: Callable[[list[str]], Lock]) -> list[str]:
+    asked = wanted.names & {package["name"] for package in found.packages}
+    if asked:
+        with contextlib.suppress(UnusableJob):
+            return conflicts.describe_held_back(found, resolve([]), asked)
+    return []
+
+
+def _fit_leftovers(uv: Uv, found: Lock, interpreter: Interpreter, installed: dict[str, Distribution], code: Path) -> list[str]:
+    """Return more requirements, so that the job's version of a package does not break on the dependencies of the inherited one."""
+    replacements = []
+    leftovers = {}
+    for package in found.packages:
+        names = conflicts.find_leftovers(package["name"], found, installed)
+        if names and package.get("wheels"):
+            replacements.append(package)
+            leftovers.update({name: installed[name] for name in sorted(names)})
+    if not replacements:
+        return []
+    # A lock lacks the extras, so read them from the wheels. uv caches those for the build.
+    target = code.parent / "replacements"
+    options = ["--python", interpreter.path, "--target", str(target)]
+    uv.install(replace(found, packages=replacements), options, code, {"UV_COMPILE_BYTECODE": "0"})
+    return conflicts.fit_leftovers(distributions(path=[str(target)]), leftovers)
 
 
 def _compile(
@@ -158,17 +194,3 @@ def _named(code: Path, word: str) -> list[Path]:
     with contextlib.suppress(OSError, ValueError):  # too long, or no valid pattern
         return [code / word] if (code / word).exists() else [*code.glob(word)]
     return []
-
-
-def _broken_by(found: Lock, installed: dict[str, Distribution]) -> list[str]:
-    """Return a warning for each inherited package that the job did not ask for, and that needs another version of one of the job's."""
-    versions = {package["name"]: package.get("version") for package in found.packages}
-    warnings = []
-    for name in sorted(installed.keys() - versions.keys() - {"keepstep", "keepstep-server"}):
-        for text in installed[name].requires or ():
-            with contextlib.suppress(InvalidRequirement):
-                needed = Requirement(text)
-                version = versions.get(canonicalize_name(needed.name))
-                if version and (not needed.marker or needed.marker.evaluate({"extra": ""})) and version not in needed.specifier:
-                    warnings.append(f"warning: the inherited {name} needs {text}, not {version}. If you use {name}, add it to the runtime")
-    return warnings

@@ -13,6 +13,7 @@ from pathlib import Path
 from uv import find_uv_bin
 
 from keepstep.launcher.container import NOT_STARTED
+from workers.preparation import lock
 from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
 
 SHOWN = 1500  # characters of the output in an error
@@ -89,6 +90,18 @@ class Uv:
     def run(self, *arguments: str | Path, cwd: Path, what: str, env: Mapping[str, str] | None = None) -> None:
         """Run uv. Raises like ``call``."""
         self.call([self.program, *map(str, arguments), *(self.pip_options if arguments[0] == "pip" else ())], cwd, what, env or {})
+
+    def install(self, locked: lock.Lock, options: list[str], code: Path, env: dict[str, str]) -> None:
+        """Install exactly the packages of a lock, where ``options`` say. ``code``: has its sources. Raises like ``call``."""
+        locked = lock.with_secrets(locked, self.secrets)
+        options = [*options, "--no-deps", "--preview-features", "pylock"]
+        options += [f"--refresh-package={name}" for name in lock.outside_folders(locked)]
+        if locked.indexes:  # uv takes the logins from them
+            env = env | {"UV_EXTRA_INDEX_URL": " ".join([*locked.indexes, *self.variables.get("UV_EXTRA_INDEX_URL", "").split()])}
+        file = code / "pylock.keepstep.toml"
+        file.write_text(locked.text)
+        self.run("pip", "install", "-r", file.name, *options, cwd=code, what="runtime: cannot install the packages", env=env)
+        file.unlink()  # it may have secrets
 
     def call(self, command: list[str], cwd: Path, what: str, env: Mapping[str, str]) -> None:
         """Run a program that may use uv. ``what`` begins the error. Raises UnusableJob, CannotPrepare, OSError."""

@@ -63,7 +63,9 @@ def test_packages_are_chosen_to_fit_what_is_importable(node: Node, index: Index,
     runtime = node.prepare(job(tmp_path, changes={"framework": "lightning"}, venv=venv, packages=("addon",)))
     installed = {info.stem for info in Path(runtime.env["VIRTUAL_ENV"]).glob("lib/*/site-packages/*-info")}
     assert installed == {"addon-1.0", "numpy-99.0", "xxhash-99.0"}
-    assert not node.preparations[-1].replaced_frameworks
+    assert node.preparations[-1].package_conflicts.startswith("The job has addon 1.0, because 3.0 does not fit")
+    node.prepare(job(tmp_path, venv=venv, packages=("addon<2",)))
+    assert not node.preparations[-1].package_conflicts
 
 
 def test_a_pin_replaces_only_its_own_framework_and_is_reported(node: Node, index: Index, venv: str, tmp_path: Path) -> None:
@@ -71,7 +73,23 @@ def test_a_pin_replaces_only_its_own_framework_and_is_reported(node: Node, index
     index.publish("addon", "2.0", ["torch>1"])
     runtime = node.prepare(job(tmp_path, venv=venv, packages=("addon", "transformers>1")))
     assert (version(runtime, "torch"), version(runtime, "transformers")) == ("1.0", "99.0")
-    assert "need transformers 99.0, so it does not use the installed transformers 1.0." in node.preparations[-1].replaced_frameworks
+    assert "need transformers 99.0, so it does not use the installed transformers 1.0." in node.preparations[-1].package_conflicts
+
+
+@pytest.mark.parametrize(
+    ("bound", "expected", "warning"), [("<2", "1.0", ""), ("<3", "2.0", ""), ("<1", "2.0", "may fail without codec<1")]
+)
+def test_an_older_package_gets_a_fitting_version_of_what_only_the_inherited_one_requires(
+    node: Node, index: Index, venv: str, tmp_path: Path, bound: str, expected: str, warning: str
+) -> None:
+    index.publish("codec", "1.0")
+    index.publish("codec", "2.0")
+    index.publish("reader", "1.0", [f"codec{bound}; extra == 'fast'"])
+    index.publish("reader", "2.0", ["codec>=2"])
+    subprocess.run([find_uv_bin(), "pip", "install", "-qn", "-p", venv, "--default-index", index.url, "reader"], check=True)
+    assert version(node.prepare(job(tmp_path, venv=venv, packages=("reader==1.0",))), "codec") == expected
+    reported = node.preparations[-1].package_conflicts
+    assert warning in reported if warning else not reported
 
 
 def test_a_source_package_builds_with_a_tool_that_is_also_inherited(node: Node, index: Index, venv: str, tmp_path: Path) -> None:

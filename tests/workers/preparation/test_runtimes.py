@@ -229,7 +229,7 @@ def test_inheriting_installs_only_what_is_missing_or_differs(node: Node, index: 
     with pytest.raises(CannotPrepare, match=r"inherited torch 1\.0 when it first started, but this node has torch 2") as caught:
         node.prepare(given)
     assert not isinstance(caught.value, UnusableJob)
-    assert "warning: the inherited hatchling needs pathspec" in log_of(given)
+    assert "The inherited hatchling needs pathspec" in log_of(given)
 
 
 @pytest.mark.slow
