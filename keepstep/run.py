@@ -30,9 +30,9 @@ from keepstep.protocol.rank_config import RankConfig, read_environment
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.claim import claim
-from keepstep.rank.protection import step_down
+from keepstep.rank.protection import COUNTING, step_down
 from keepstep.rank.roles import serves
-from keepstep.rank.session import COUNTING, Session
+from keepstep.rank.session import Session
 from keepstep.rank.step_calls import note_calls, repeated_loop
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import StateError
@@ -175,6 +175,7 @@ def start(framework: str | None = None, strategy: str | None = None) -> Run:
     global started_by_script
     started_by_script = _start(framework, strategy, may_seed=True)
     started_by_script._session.is_unasked = False
+    started_by_script._session.expect_plain_loop()
     return started_by_script
 
 
@@ -244,6 +245,8 @@ def current_or_start(framework: str, adapter: type[Adapter] | None = None) -> Ru
     """Return this process's run, and start it unless the script has. For integrations with training loops."""
     run = _started or _start(framework, None, may_seed=False, adapter=adapter)  # by now, the script has set its own seeds
     run._session.is_unasked = started_by_script is None
+    if run._session.is_unasked and run._session.reporter.board:
+        run._session.reporter.board.mark_unasked()
     _warn_about_versions(run._session.environment)  # it may have imported the trainer after keepstep.start()
     return run
 

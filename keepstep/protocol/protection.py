@@ -48,3 +48,4 @@ class FirstUpdate:
 
 ADD_RESUME = "If the script saves checkpoints, name them in `restart.resume`. To get snapshots, call `run.restore` and `run.step`"
 NEVER_RESTORES = ProtectionReport(ProtectionLevel.NONE, "The script trains without `run.restore`, so KeepStep saves no state", ADD_RESUME)
+LATER_LOOP = ProtectionReport(ProtectionLevel.NONE, "After a training with snapshots, a loop trains without `run.restore`", ADD_RESUME)

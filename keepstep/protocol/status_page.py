@@ -42,8 +42,8 @@ _AT_PAUSE, _AT_ELASTIC, _AT_TRACE, _AT_PROGRESS = 128, 136, 144, 152
 _AT_RING = 160
 _AT_TIMES = _AT_RING + RING * _STEP.size  # also a ring, so that a kill while writing leaves the last step's entry intact
 _AT_METRICS = _AT_TIMES + RING * _TIMES.size  # sequence, length, text
-_AT_LEFT_TRAINER = SIZE - 8
-_METRICS_ROOM = _AT_LEFT_TRAINER - _AT_METRICS - 16
+_AT_UNASKED, _AT_LEFT_TRAINER = SIZE - 16, SIZE - 8
+_METRICS_ROOM = _AT_UNASKED - _AT_METRICS - 16
 
 
 @dataclass(frozen=True)
@@ -75,6 +75,7 @@ class StatusView:
     loaded_at: float | None = None  # when the script asked for its state
     problem: str | None = None  # why some metrics are left out
     has_left_trainer: bool = False  # see ``StatusPage.leave_trainer``
+    is_unasked: bool = False  # see ``StatusPage.mark_unasked``
 
 
 def metrics_fit(values: dict[str, float], nonfinite: dict[str, int]) -> bool:
@@ -130,13 +131,18 @@ class StatusPage:
         self._put(_AT_ATTACHED, threading.get_native_id())
         self._put(_AT_LEFT_TRAINER, 0)
 
+    def mark_unasked(self) -> None:
+        """Record that a trainer's callback has joined the job, and not the script."""
+        self._put(_AT_UNASKED, 1)
+
     def leave_trainer(self) -> None:
-        """Record that a script without KeepStep's calls does other work than training, until the next ``attach``."""
+        """Record that a script without KeepStep's calls does other work than training, until the next ``attach`` or ``detach``."""
         self._put(_AT_LEFT_TRAINER, 1)
 
     def detach(self) -> None:
         """Record that the script no longer reports its steps."""
         self._put(_AT_ATTACHED, 0)
+        self._put(_AT_LEFT_TRAINER, 0)
 
     def progress(self) -> None:
         """Count a piece of work between two steps."""
@@ -258,6 +264,7 @@ class StatusPage:
             loaded_at=self._get_time(_AT_LOADED_AT) or None,
             problem=problem,
             has_left_trainer=bool(self._get(_AT_LEFT_TRAINER)),
+            is_unasked=bool(self._get(_AT_UNASKED)),
         )
 
     def _phase(self) -> RankPhase:

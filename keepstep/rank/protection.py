@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import sys
 from dataclasses import asdict
 from typing import TYPE_CHECKING
@@ -18,6 +19,7 @@ from keepstep.snapshot.tree import StateError
 if TYPE_CHECKING:
     from keepstep.rank.session import Session
 
+COUNTING = "keepstep.frameworks.pytorch.counting"  # loaded only with PyTorch
 FOLLOWS_STEP_DOWN = "follows_step_down"  # name of the attached state of a stage that comes after a training without snapshots
 STATE_IGNORED = (
     "KeepStep has saved step {step}, but this training would ignore that state and start over. {reason}. "
@@ -45,6 +47,20 @@ def leave_trainer() -> None:
     """Call it when ``fit`` or ``train`` has returned. A script without KeepStep's calls may then be silent for any time."""
     if session := _find_session():
         session.leave_trainer()
+    if os.environ.get("KEEPSTEP_SHM"):
+        with contextlib.suppress(OSError, ValueError):  # the job's files are gone
+            _end_step_down(read_environment())
+
+
+def _end_step_down(environment: RankConfig) -> None:
+    """Keep a plain loop from inheriting the level of a trainer that has stepped down."""
+    assert environment.shm is not None
+    with contextlib.closing(StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))) as board:
+        if board.read().reports_steps:
+            return
+        board.leave_trainer()
+    if counting := sys.modules.get(COUNTING):
+        counting.check_next_update()
 
 
 def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_session: bool) -> None:
@@ -104,9 +120,11 @@ def require_protection(report: ProtectionReport) -> None:
     files, rank = NodeFiles(environment.shm), environment.place.rank
     with contextlib.suppress(OSError, ValueError), contextlib.closing(StatusPage.open(files.status_page(rank))) as board:
         status = board.read()
-        if files.protection(rank).exists() or (_is_reporting(status) and status.restored_at):
+        is_covered = files.protection(rank).exists() or (_is_reporting(status) and status.restored_at)
+        if is_covered and not status.has_left_trainer:
             return
-        if status.phase is RankPhase.DONE:  # the job's level is still that of an earlier program
+        follows_training = status.has_left_trainer or status.phase is RankPhase.DONE  # the job still has the level of that one
+        if follows_training:
             board.detach()
-        if status.phase is RankPhase.DONE or report.level.is_below(environment.min_protection):
+        if follows_training or report.level.is_below(environment.min_protection):
             publish_protection(environment, report)

@@ -9,16 +9,17 @@ import atexit
 import sys
 import threading
 import time
+from functools import partial
 from typing import Any
 
 from keepstep.compat import call_after_fork
 from keepstep.frameworks.registry import Adapter, Wraps
 from keepstep.frameworks.trackers.flushing import FLUSHERS, flush_trackers
-from keepstep.protocol.protection import NEVER_RESTORES
+from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.rank.agreement import Agreement
-from keepstep.rank.protection import FOLLOWS_STEP_DOWN, require_protection, withdraw_protection
+from keepstep.rank.protection import COUNTING, FOLLOWS_STEP_DOWN, publish_protection, require_protection, withdraw_protection
 from keepstep.rank.reporter import Reporter
 from keepstep.rank.restoring import FIXED_SHARDS, KEEPS_SIZE, indivisible
 from keepstep.rank.snapshots import Snapshots
@@ -28,8 +29,6 @@ from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import SnapshotWriter
 from keepstep.stages.sequence import Stages
 from keepstep.stages.stage import LONGEST_WINDOW, Stage
-
-COUNTING = "keepstep.frameworks.pytorch.counting"  # loaded only with PyTorch
 
 
 class Session:
@@ -44,7 +43,7 @@ class Session:
         self.agreement = Agreement(framework.store, place.rank, place.world_size, f"{environment.store_secret}/{place.generation}")
         self.stop = Stop(self.agreement, is_alone=place.world_size == 1 or framework.store is None)
         self.is_unasked = False  # a trainer's callback has started it, and the script has not called keepstep.start
-        self._failed = self._has_ended_stage = self._has_left_trainer = False
+        self._failed = self._has_ended_stage = self._has_left_trainer = self._expects_plain_loop = False
         self._new_stage(self.stages.job_steps)
         reporter.begin(framework, self.stages.job_steps, lambda: self.stage.parts)
 
@@ -103,6 +102,9 @@ class Session:
     def end_stage(self) -> None:
         """End the current stage, if there is one. ``keepstep.start`` and ``run.restore`` call it."""
         self.reporter.settle_metrics()
+        if self._expects_plain_loop:  # the next stage may make an update to create its state
+            self._expects_plain_loop = False
+            sys.modules[COUNTING].stop_counting()
         if not self.stage.restored:
             return
         self.snapshots.land()
@@ -126,6 +128,27 @@ class Session:
         if self.is_unasked and self.reporter.board:
             self._has_left_trainer = True
             self.reporter.board.leave_trainer()
+        if self.is_unasked or "data_position" in self.stage.parts:  # else the trainer is part of the script's own stage
+            self.expect_plain_loop()
+
+    def expect_plain_loop(self) -> None:
+        """Step down if an optimizer trains between the stage that has just finished and the next one."""
+        counting = sys.modules.get(COUNTING)
+        if counting and self.reporter.board and self.stop.is_watched and (self.stage.restored or self._has_ended_stage):
+            self._expects_plain_loop = True
+            counting.count_steps(partial(self._notice_update, self.stage.job_steps, set()))
+
+    def _notice_update(self, last_step: int, updated: set[int], optimizer: object) -> None:
+        """Raises ProtectionTooLow. ``updated``: ids of the optimizers that have made an update since ``last_step``."""
+        if self.reporter.board is None or self.stage.job_steps != last_step:  # a fork, or the script continues the stage
+            return
+        if not self.is_unasked and id(optimizer) not in updated:  # ``run.step`` or ``run.restore`` may follow
+            updated.add(id(optimizer))
+            return
+        self._expects_plain_loop = False
+        self.release_script()
+        publish_protection(self.environment, LATER_LOOP)
+        self.reporter.board.detach()
 
     def take_script(self) -> None:
         """Undo ``release_script`` and ``leave_trainer``."""

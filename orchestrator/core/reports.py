@@ -17,7 +17,7 @@ from orchestrator.core.scheduling.turns import next_turn
 from orchestrator.core.states import AttemptState, JobState
 from workers.contract.messages import TERM_NUMBERS, Failure, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, Outcome
 from workers.policy.group import KEPT_INCIDENTS
-from workers.policy.incidents import recovered, resumed, resumed_by_script
+from workers.policy.incidents import recovered, resumed, resumed_by_script, with_later_loss
 
 T = TypeVar("T")
 MAX_PROBLEMS = 10  # of one attempt that get an event
@@ -152,7 +152,8 @@ def _close(d: JobDecision, report: GroupReport, recovered_at: float) -> None:
     """Close the incidents that earlier attempts left open, since this attempt has trained."""
     earlier = [i for i in d.job.open_incidents if i.attempt < report.attempt]
     closed = (recovered(resumed(i, report.resumed_step, report.restored_from), recovered_at) for i in earlier)
-    d.record(incidents=tuple(i if report.counted_step is None else _with_counted(i, report) for i in closed))
+    later = d.job.protection.later_stage
+    d.record(incidents=tuple(with_later_loss(i, later) if report.counted_step is None else _with_counted(i, report) for i in closed))
     d.learn(open_incidents=tuple(i for i in d.job.open_incidents if i not in earlier))
 
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 HELPERS = """
 import os, signal, time, keepstep
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.rank.protection import step_down
+from keepstep.rank.protection import leave_trainer, step_down
 generation = int(os.environ["KEEPSTEP_GENERATION"])
 def fall_back():
     step_down(ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The trainer is too old", "Upgrade it"))
@@ -54,6 +54,26 @@ for step in range(7 + generation):
     optimizer.step()
     torch.save(model.state_dict(), "weights.pt")
 if generation < 3:
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+TWO_STAGES = """
+import torch, keepstep.run
+model = torch.nn.Linear(3, 1)
+def update(optimizer):
+    model(torch.ones(3)).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+run = {start}
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+run.restore(model=model, optimizer=optimizer)
+while run.steps < 3:
+    update(optimizer)
+    run.step()
+{end}
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for _ in range(7):
+    update(optimizer)
+if generation == 0:
     os.kill(os.getpid(), signal.SIGKILL)
 """
 
@@ -91,6 +111,30 @@ def test_a_later_program_with_a_plain_loop_lowers_the_level(run_job: Any) -> Non
     plain_loop = "import torch; torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step()"
     report = run_job("train_with_snapshots()", command=("sh", "-c", f"python train.py && python -c '{plain_loop}'"))
     assert (report.outcome, report.checkpoint_step, report.protection.report.level) == ("SUCCEEDED", 6, "none")
+
+
+@pytest.mark.parametrize(
+    ("start", "end"),
+    [
+        ("keepstep.run.current_or_start('pytorch')", "leave_trainer()"),
+        pytest.param("keepstep.start()", "keepstep.start()", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_a_plain_loop_after_snapshots_shows_its_level_and_its_loss(run_job: Any, start: str, end: str) -> None:
+    report = run_job(TWO_STAGES.format(start=start, end=end), framework="pytorch", strategy="ddp")
+    assert (report.outcome, report.checkpoint_step, report.protection.report.level) == ("SUCCEEDED", 3, "none"), report.message
+    (warning,) = (event.message for event in report.events if event.reason == "StartedOver")
+    assert "the training after step 3 started over, so the job lost 7 steps" in warning
+    assert (report.incidents[0].lost_steps, "repeated_steps" in report.timesheet.settled) == (7, True)
+    assert report.protection.is_unasked == (end == "leave_trainer()")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("second", "level"), [("", "none"), ("fall_back()", "own_checkpoints")])
+def test_a_trainers_own_checkpoints_cover_no_later_loop(run_job: Any, second: str, level: str) -> None:
+    update = "torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step()"
+    report = run_job(f"import torch\nfall_back()\n{update}\nleave_trainer()\n{second}\n{update}", framework="pytorch", strategy="ddp")
+    assert (report.outcome, report.protection.report.level) == ("SUCCEEDED", level)
 
 
 def test_a_script_cannot_catch_the_refusal(run_job: Any) -> None:

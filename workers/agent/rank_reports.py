@@ -9,6 +9,7 @@ from typing import Any
 from keepstep.protocol.report import ENOUGH_STEPS, RankPhase, StepTimes
 from keepstep.protocol.status_page import StatusView
 from workers.contract.messages import RankReport, RankState
+from workers.contract.protection import CountedUpdates
 
 WINDOW_S = 180.0  # recent times cover once to twice this much, or more if steps are slow
 _ZERO = StepTimes(0, 0.0)
@@ -60,6 +61,7 @@ def from_board(report: RankReport, board: StatusView, await_step: int) -> RankRe
         failed_at=board.failed_at,
         reports_steps=board.reports_steps,
         has_left_trainer=board.has_left_trainer,
+        is_unasked=board.is_unasked,
         elastic=board.elastic,
         nonfinite=tuple(board.nonfinite.items()),
         nonfinite_since=board.nonfinite_since or None,
@@ -86,6 +88,14 @@ def with_counted(report: RankReport, counted: StatusView, await_step: int) -> Ra
     )
 
 
+def find_updates(board: StatusView, counted: StatusView | None) -> CountedUpdates | None:
+    """Return the counted updates, unless a reported step or a restore has followed them."""
+    if counted is None or counted.step_at is None or counted.step_at < max(board.step_at or 0.0, board.restored_at or 0.0):
+        return None
+    loaded = counted.restored if counted.restored_at else None
+    return CountedUpdates(counted.step, loaded, counted.first_step_at or counted.step_at, counted.step_at)
+
+
 def urgent(report: RankReport) -> tuple[object, ...]:
     """Return the values whose change must reach the coordinator at once."""
     return (
@@ -97,4 +107,5 @@ def urgent(report: RankReport) -> tuple[object, ...]:
         report.restored_at,
         report.nonfinite,
         report.protection,
+        report.updates is None,
     )

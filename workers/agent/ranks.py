@@ -308,7 +308,6 @@ class Ranks:
             file_of(number).unlink(missing_ok=True)
         report = RankReport(number, self.index, place.node_id, local_rank, order.generation, None, RankState.LAUNCHED, **known)
         report = replace(report, started_at=time.time(), node_name=place.name, role=self.spec.role_of(number))
-        report = replace(report, has_resume_arguments=bool(order.arguments))
         if local_rank == 0 and self.spec.resources.gpus_per_node:  # as Ray assigned them, whatever the job's `env` claims
             report = replace(report, node_gpus=identify_gpus(node_vendor() or NVIDIA, {**NUMBERING, **os.environ}))
         last_words = LastWords(has_gpus=bool(self.spec.resources.gpus_per_node))

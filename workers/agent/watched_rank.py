@@ -13,7 +13,7 @@ from keepstep.protocol.protection import FirstUpdate, ProtectionReport
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage, StatusView
 from keepstep.rank.errors import read_error
-from workers.agent.rank_reports import Window, from_board, with_counted
+from workers.agent.rank_reports import Window, find_updates, from_board, with_counted
 from workers.contract.agent_messages import LaunchOrder
 from workers.contract.messages import RankReport, RankState
 from workers.evidence.signs_of_life import Signs
@@ -57,8 +57,8 @@ class WatchedRank:
             self.board = None
             return
         counted = None if board.reports_steps else self._read_counted()
-        updates = counted.step if counted else None
-        if board.step or board.restored_at:  # after a stage with reported steps, updates are only signs of life
+        updates = find_updates(board, counted)
+        if board.step or board.restored_at:  # after a stage with reported steps, updates are not the job's steps
             counted = None
         if report.counted and counted is None:
             report, self.window = report.uncounted(), Window()
@@ -68,7 +68,7 @@ class WatchedRank:
         self.signs.show(
             (
                 board.generation,
-                updates or shown.step,
+                updates.step if updates else shown.step,
                 board.phase,
                 board.phase_at,
                 board.restored_at,
@@ -84,7 +84,8 @@ class WatchedRank:
         self.report = replace(
             shown,
             protection=_read_optional(files.protection(report.rank), ProtectionReport),
-            first_update=_read_optional(files.first_update(report.rank), FirstUpdate) if counted else None,
+            first_update=_read_optional(files.first_update(report.rank), FirstUpdate) if updates else None,
+            updates=updates if report.rank == 0 else None,
             recent_times=self.window.recent,
             error=read_error(files.error(report.rank)) if board.failed_at else report.error,
             disk_full=describe_full_disks(self.folders) if failed_now else report.disk_full,

@@ -15,7 +15,7 @@ from keepstep.protocol.sanitizing import Limits, Metric
 from keepstep.rank.roles import serves
 from keepstep.reasons import Reason
 from workers.contract.names import short_id
-from workers.contract.protection import ProtectionState
+from workers.contract.protection import CountedUpdates, ProtectionState
 from workers.contract.timesheet import Timesheet
 
 SCHEMA = 4  # a node of schema 3 would ignore a project's uid, and fail its jobs
@@ -235,9 +235,10 @@ class RankReport:
     loaded_step: int | None = None  # if ``counted``: the optimizer's own count before them; None: ``step`` does not follow such a count
     node_gpus: tuple[Identifier, ...] = ()  # only for the first rank of a node: numbers or UUIDs of the job's GPUs there
     protection: ProtectionReport | None = None  # if the rank knows that it has less than snapshots
-    has_resume_arguments: bool = False  # its command got those of ``restart.resume``
-    first_update: FirstUpdate | None = None  # only for rank 0, if ``counted``
+    first_update: FirstUpdate | None = None  # only for rank 0, with ``updates``
     has_left_trainer: bool = False  # its script has no KeepStep calls, so it cannot announce the work that follows
+    is_unasked: bool = False  # a trainer's callback has joined the job, and not the script
+    updates: CountedUpdates | None = None  # only for rank 0, while it reports no steps
 
     @property
     def has_stepped_down(self) -> bool:

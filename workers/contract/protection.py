@@ -25,6 +25,7 @@ class StartHistory:
     first_update: FirstUpdate | None = None  # of the job's first start, if its steps were counted
     first_step: int = 0  # the optimizer's own count before that update
     highest_lost_step: int = 0  # of all starts that were lost
+    switched_in: int | None = None  # the newest generation that went on with another optimizer or state
 
     @property
     def counts_from_zero(self) -> bool:
@@ -33,7 +34,31 @@ class StartHistory:
 
 
 @dataclass(frozen=True)
+class CountedUpdates:
+    """The updates of a rank's optimizer. The fields mean the same as in a ``RankReport`` that is ``counted``."""
+
+    step: int
+    loaded_step: int | None
+    first_step_at: float
+    step_at: float
+
+
+@dataclass(frozen=True)
+class LaterStage:
+    """A training without snapshots that follows one with them. It counts its own steps, because those of the job stand for saved state."""
+
+    after_step: int  # the job's
+    first_generation: int
+    previous_generation: int | None = None  # the one that ran it before that of ``starts``
+    starts: StartHistory = StartHistory()
+    step: int | None = None  # the newest; 0: unknown; None: KeepStep saw no step
+    resumed_step: int | None = None  # of the newest start; None: unknown
+
+
+@dataclass(frozen=True)
 class ProtectionState:
     report: ProtectionReport | None = None  # None until it is known
     has_stepped_down: bool = False  # its newest training has
     starts: StartHistory = StartHistory()
+    later_stage: LaterStage | None = None  # until the job reports a new step
+    is_unasked: bool = False  # in any generation; see ``RankReport``

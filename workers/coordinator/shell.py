@@ -45,6 +45,13 @@ def patience(found: Collection[Found], missing: Collection[int], ending: bool) -
     return TAKE_OVER_S if complete or ending else FIND_S
 
 
+def _with_progress_of(saved: Group, group: Group) -> Group:
+    later, saved_later = group.protection.later_stage, saved.protection.later_stage
+    if later and saved_later:
+        group = group.with_protection(later_stage=replace(later, step=saved_later.step))
+    return replace(group, **{name: getattr(saved, name) for name in _PROGRESS})
+
+
 def _to_keep(group: Group) -> Group:
     """Return the group without what a successor can ask the agents for."""
     return replace(group, ranks=(), serving=(), books=replace(group.books, times={}))
@@ -91,7 +98,7 @@ class Shell:
             saved is not None
             and keepers == self.keepers
             and group.books.until // BOOKS_S == saved.books.until // BOOKS_S
-            and replace(_to_keep(group), **{name: getattr(saved, name) for name in _PROGRESS}) == saved
+            and _with_progress_of(saved, _to_keep(group)) == saved
         ):
             return decision, False
         self._saved, self.keepers = _to_keep(group), keepers

@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from keepstep.protocol.report import RankPhase, StepTimes
 from workers.contract.messages import Incident, Outcome, RankReport
+from workers.contract.protection import LaterStage
 from workers.contract.timesheet import Bucket, Timesheet
 from workers.policy.causes import Cause
 from workers.policy.counted_steps import resumed_step
@@ -44,6 +45,8 @@ def keep_books(group: Group, now: float) -> Group:
                 books = _settle(books, restart.decided_at, now, {Bucket.RECOVERY: 1.0})
         if group.stage is Stage.ENDING and any(r.phase is RankPhase.EVAL for r in group.ranks):  # no step may follow to report it
             books = _settle(books, group.since, now, {Bucket.BETWEEN_STEPS: 1.0})
+    if group.ranks and group.ranks[0].rank == 0 and group.later_stage:
+        books = _book_later_stage(group, books, group.later_stage, now)
     if group.stage is Stage.ENDED:
         books = replace(_settle(books, now, now, {_pending(group, books): 1.0}), closed=True)
     return group if books is group.books else replace(group, books=_count_drill(group, books))
@@ -138,6 +141,26 @@ def _book_steps(group: Group, books: Books, now: float) -> Books:
     return _reach(replace(books, times=books.times | {r.rank: r.times for r in group.ranks if r.times}), step)
 
 
+def _book_later_stage(group: Group, books: Books, later: LaterStage, now: float) -> Books:
+    """Settle a later stage. Its steps are not the job's, so all but the provably repeated ones are unmeasured."""
+    rank, updates = group.ranks[0], group.ranks[0].updates
+    runs_unseen = later.step is None and rank.has_stepped_down and group.stage is Stage.TRAINING
+    if not (updates or runs_unseen):
+        return books
+    if books.generation < rank.generation:
+        books = _settle(books, updates.first_step_at if updates else now, now, {_gap(group, books, rank.generation): 1.0})
+        books = replace(books, generation=rank.generation, step=later.after_step, times={})
+    if updates is None:
+        return _settle(books, now, now, {Bucket.UNMEASURED: 1.0})
+    generation, settled = books.later_step
+    if generation != rank.generation:
+        settled = (later.resumed_step or 0) + 1
+    reached = 0 if later.resumed_step is None else max(later.starts.step_before or 0, later.starts.highest_lost_step)
+    repeated = max(0, min(updates.step, reached) - settled) / max(1, updates.step - settled)
+    books = _settle(books, updates.step_at, now, {Bucket.REPEATED_STEPS: repeated, Bucket.UNMEASURED: 1 - repeated})
+    return replace(books, later_step=(rank.generation, updates.step))
+
+
 def _follows_count(group: Group, books: Books) -> bool:
     """Return whether counted steps continue the numbers of earlier generations."""
     highest = max(group.counted_step or 0, group.protection.starts.highest_lost_step)
@@ -186,6 +209,8 @@ def _pending(group: Group, books: Books) -> Bucket:
         return Bucket.FIRST_STEP if gap is Bucket.STARTUP and any(r.restored_at for r in ranks) else gap
     if group.stage is not Stage.TRAINING:
         return Bucket.ENDING if group.stage in LAST_STAGES else Bucket.MOVING
+    if group.later_stage:
+        return Bucket.UNMEASURED
     again = Bucket.REPEATED_STEPS if group.reports_steps or _follows_count(group, books) else Bucket.UNMEASURED
     stepping = again if books.step < books.best_step else Bucket.PRODUCTIVE
     return next((PHASES[r.phase] for r in ranks if r.phase in PHASES), stepping)

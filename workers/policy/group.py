@@ -27,7 +27,7 @@ from workers.contract.messages import (
     RunEnded,
     Vacate,
 )
-from workers.contract.protection import ProtectionState
+from workers.contract.protection import LaterStage, ProtectionState
 from workers.contract.timesheet import Bucket
 from workers.policy.actions import Action, RestartRank
 from workers.policy.checkpoint_actions import CheckpointState, Result, Task
@@ -171,6 +171,7 @@ class Books:
     new_steps: int = 0
     closed: bool = False
     drill_s: float = 0.0  # see ``Timesheet``
+    later_step: tuple[int, int] = (-1, 0)  # (generation, newest settled step) of a ``LaterStage``
 
 
 @dataclass(frozen=True)
@@ -230,6 +231,15 @@ class Group:
 
     def with_roster(self, **changes: Any) -> Group:
         return replace(self, roster=replace(self.roster, **changes))
+
+    def with_protection(self, **changes: Any) -> Group:
+        return replace(self, protection=replace(self.protection, **changes))
+
+    @property
+    def later_stage(self) -> LaterStage | None:
+        """The job's later stage without snapshots, if this generation has reached it."""
+        later = self.protection.later_stage
+        return later if later and later.starts.generation == self.generation else None
 
     @property
     def members(self) -> tuple[NodePlace, ...]:

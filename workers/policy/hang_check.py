@@ -16,7 +16,7 @@ from workers.policy.group import REPEAT_S, Group, Observation
 from workers.policy.hangs import Activity, Silence, activity, describe_pause, is_certain, judge_hang
 from workers.policy.serving import needed
 from workers.policy.verdict import Verdict
-from workers.policy.watching import silence, suspicious_after
+from workers.policy.watching import is_unattached, silence, suspicious_after
 
 AGAIN_S, SELDOM_S = 10.0, 60.0  # shortest and longest time between two checks of a long pause
 STACKS_S = 6.0  # after the time limit, wait this long for the stacks of all ranks
@@ -53,6 +53,7 @@ def check_hang(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
     if stacks is not None and (frozen := _frozen(needed(group, ranks), stacks)):
         return HangCheck(group, judge_hang(frozen, stacks, silent, certain=True), all_ranks=silent.over)
     is_seen_from_outside = group.counted_step is not None or any(r.has_stepped_down or r.has_left_trainer for r in ranks)
+    is_seen_from_outside |= is_unattached(group, ranks)
     certain = stacks is not None and is_certain(group.spec, ranks, stacks, _hung_before(group) or is_seen_from_outside)
     if silent.over or certain:
         return HangCheck(group, judge_hang(ranks, stacks or _received_stacks(seen, asked_at), silent, certain))
@@ -89,6 +90,7 @@ def _received_stacks(seen: Observation, asked_at: float) -> dict[int, RankStacks
 def _report_pause(group: Group, ranks: tuple[RankReport, ...], stacks: dict[int, RankStacks], silent: Silence, now: float) -> Group:
     """Record an event for a long pause, once per attempt and place: evaluations and similar work repeat."""
     rank, place, text = describe_pause(ranks, stacks, silent)
-    if silent.age < MIN_PAUSE_S or place in group.pauses:
+    is_loading = is_unattached(group, ranks) and not any(r.step or r.updates for r in ranks)
+    if is_loading or silent.age < MIN_PAUSE_S or place in group.pauses:
         return group
     return replace(group, pauses=(*group.pauses, place)[-KEPT_PAUSES:]).say(now, EventReason.LONG_PAUSE, text, rank)

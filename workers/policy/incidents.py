@@ -9,6 +9,7 @@ from typing import Any
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from workers.contract.messages import FollowUp, Incident, RankReport
+from workers.contract.protection import LaterStage
 from workers.policy.causes import Cause
 from workers.policy.counted_steps import resumed_step
 from workers.policy.group import KEPT_INCIDENTS, Group, Recovery
@@ -102,6 +103,16 @@ def resumed_by_script(incident: Incident, step: int | None) -> Incident:
     return resumed(incident, step, Source.NONE)
 
 
+def with_later_loss(incident: Incident, later: LaterStage | None) -> Incident:
+    """Add the steps that a later stage has lost to a closed incident. If they are unknown, so is the sum."""
+    if later is None or incident.lost_steps is None or incident.generation < later.first_generation:
+        return incident
+    reached, step = later.starts.step_before, later.resumed_step
+    if incident.generation != later.previous_generation or not reached or step is None or step > reached:
+        return replace(incident, lost_steps=None, recovery_seconds=None)
+    return replace(incident, lost_steps=incident.lost_steps + reached - step, recovery_seconds=None)  # it has yet to catch up
+
+
 def with_phases(recovery: Recovery, ranks: tuple[RankReport, ...], now: float) -> Incident:
     """Return the incident, closed and with its phases. They add up to the recovery time."""
     incident = recovery.incident
@@ -143,6 +154,8 @@ def _how_recovered(group: Group, incident: Incident) -> str:
     is_counted = group.counted_step is not None
     if is_counted and incident.resumed_step == 0:
         return "the script has started over"
+    if group.later_stage and incident.lost_steps is not None:
+        return "the training without snapshots runs again"
     if incident.recovery_seconds is None:
         return "the script runs again, but KeepStep cannot tell which steps it repeats"
     if "first_step" in incident.phases_ms:
@@ -161,7 +174,7 @@ def _close_all(group: Group, ranks: tuple[RankReport, ...], now: float) -> tuple
 
     def completed(incident: Incident) -> Incident:
         step = resumed_step(group, ranks) if "first_step" in newest.phases_ms else None
-        return incident if group.counted_step is None else resumed_by_script(incident, step)
+        return with_later_loss(incident, group.protection.later_stage) if group.counted_step is None else resumed_by_script(incident, step)
 
     for incident in group.incidents:
         if incident.recovered_at is None and incident.key != newest.key:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from keepstep.protocol.protection import ADD_RESUME, NEVER_RESTORES, ProtectionLevel, ProtectionReport
 from workers.contract.messages import FailureClass, RankReport
@@ -24,11 +23,13 @@ UNSEEN = ProtectionReport(
 
 def remember_protection(group: Group, now: float) -> Group:
     """Keep the level that the ranks show. It stays while they show none, as during a restart."""
+    if any(rank.is_unasked for rank in group.ranks):
+        group = group.with_protection(is_unasked=True)
     report = decide_protection(group, now)
     if report is None:
         return group
     has_stepped_down = any(rank.has_stepped_down for rank in group.ranks)
-    return replace(group, protection=replace(group.protection, report=report, has_stepped_down=has_stepped_down))
+    return group.with_protection(report=report, has_stepped_down=has_stepped_down)
 
 
 def decide_protection(group: Group, now: float) -> ProtectionReport | None:
@@ -44,6 +45,8 @@ def decide_protection(group: Group, now: float) -> ProtectionReport | None:
     if group.spec.restart.resume is not None:
         return DECLARED
     has_resumed = group.protection.starts.kind is StartKind.RESUMED and any(rank.counted for rank in group.ranks)
+    if later := group.later_stage:
+        has_resumed = later.starts.kind is StartKind.RESUMED
     return PROVEN if has_resumed else lowest
 
 

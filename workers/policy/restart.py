@@ -55,7 +55,7 @@ from workers.policy.protection import judge_protection, remember_protection
 from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
 from workers.policy.restoring import locate, stage
 from workers.policy.serving import needed, restart_after, tend_restarts
-from workers.policy.starting_over import remember_start
+from workers.policy.starting_over import remember_later_stage, remember_start
 from workers.policy.vacating import save_and_vacate, started_small, too_few_nodes
 from workers.policy.verdict import failed, judge, judge_metrics, judge_success, judge_unseen_files, only_secondary, secondary
 from workers.policy.watching import has_served, report_nonfinite, settled, training_since
@@ -120,11 +120,12 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
         return group
     if (switched := follow_reporting(group, ranks)) is not group:
         group, ranks = switched, ranks_of(switched, seen)
-    group = remember_protection(remember_start(replace(group, ranks=ranks), now), now)
+    group = remember_start(replace(group, ranks=ranks), now)
     steps = [r.step for r in ranks if r.step and not r.counted]
     best = max([*steps, group.best_step or 0]) or None
     longest = max([group.longest_pause, *(r.longest_pause for r in ranks if r.longest_pause is not None)])
-    return replace(remember_counted(group, ranks), best_step=best, longest_pause=longest)
+    group = replace(remember_counted(group, ranks), best_step=best, longest_pause=longest)
+    return remember_protection(remember_later_stage(group, now), now)
 
 
 def _preparing(group: Group, seen: Observation) -> str:

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.protocol.protection import ProtectionLevel
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.reasons import EventReason
 from workers.contract.messages import RankReport
-from workers.contract.protection import StartHistory, StartKind
+from workers.contract.protection import LaterStage, StartHistory, StartKind
 from workers.policy.group import Group
-from workers.policy.protection import decide_protection, is_unseen
+from workers.policy.protection import DECLARED, PROVEN, decide_protection, is_unseen
 
 REMEDIES = {
     ProtectionLevel.OWN_CHECKPOINTS: "Check that the script saves checkpoints often enough, and loads them",
@@ -27,22 +27,62 @@ def remember_start(group: Group, now: float) -> Group:
         step_before = group.best_step if group.reports_steps else group.counted_step
         starts = replace(starts, generation=group.generation, kind=None, step_before=step_before)
     if rank.rank != 0:
-        return _with_starts(group, starts)
+        return group.with_protection(starts=starts)
+    shows_no_steps = group.generation > 0 and starts.step_before is None and is_unseen(group, now)
+    judged = _follow_start(starts, rank, shows_no_steps)
+    return _warn(group.with_protection(starts=judged), f"Generation {group.generation}", starts, judged, rank, now)
+
+
+def remember_later_stage(group: Group, now: float) -> Group:
+    """Judge the starts of a ``LaterStage`` by the same rules. Call it after the group has taken the steps of its ranks."""
+    later, after_step = group.protection.later_stage, group.best_step or 0
+    if later and (later.after_step < after_step or group.ranks[0].counted):
+        group, later = group.with_protection(later_stage=None), None
+    if not _runs_later_stage(group.ranks[0], later):
+        return group
+    later = later or LaterStage(after_step, group.generation, starts=StartHistory(group.generation))
+    starts, rank = later.starts, _as_counted(group.ranks[0])
+    if starts.generation != group.generation:
+        later = replace(later, previous_generation=starts.generation, resumed_step=None)
+        starts = replace(starts, generation=group.generation, kind=None, step_before=later.step)
+    judged = _follow_start(starts, rank, shows_no_steps=later.previous_generation is not None and later.step is None)
+    later = replace(later, starts=judged)
+    if rank.step:
+        step = rank.step if rank.loaded_step is not None or judged.counts_from_zero else 0
+        later = replace(later, step=step, resumed_step=0 if judged.counts_from_zero else rank.loaded_step or None)
+    subject = f"In generation {group.generation}, the training after step {after_step:,}"
+    return _warn(group.with_protection(later_stage=later), subject, starts, judged, rank, now)
+
+
+def _runs_later_stage(rank: RankReport, later: LaterStage | None) -> bool:
+    if rank.rank != 0 or rank.counted:
+        return False
+    if rank.step or rank.restored is not None:
+        return rank.has_stepped_down
+    # A restart may skip the finished stage. Only a later stage that made the script's first counted update has fingerprints.
+    return bool(rank.updates and later and (later.starts.first_update or later.starts.generation == rank.generation))
+
+
+def _as_counted(rank: RankReport) -> RankReport:
+    """Return the report as if no stage had come before the rank's updates."""
+    step, loaded_step = (rank.updates.step, rank.updates.loaded_step) if rank.updates else (None, None)
+    return replace(rank, counted=step is not None, step=step, loaded_step=loaded_step, restored=None)
+
+
+def _follow_start(starts: StartHistory, rank: RankReport, shows_no_steps: bool) -> StartHistory:
+    """``shows_no_steps``: a restarted training has never shown a step, and probably never will."""
     if rank.counted and rank.first_update is None:  # the script has switched its optimizer, or loaded a state later
-        starts = replace(starts, first_update=None)
-    if starts.kind is not None or not (rank.step or _shows_no_steps(group, starts, now)):
-        return _with_starts(group, starts)
+        if starts.kind is StartKind.RESUMED and starts.switched_in not in (None, starts.generation):
+            starts = replace(starts, kind=StartKind.UNVERIFIED)  # the proof covers only the training before the switch
+        starts = replace(starts, first_update=None, switched_in=starts.generation)
+    if starts.kind is not None or not (rank.step or shows_no_steps):
+        return starts
     starts = replace(starts, kind=judge_start(starts, rank))
     if starts.kind is StartKind.FIRST:
         starts = replace(starts, first_update=rank.first_update, first_step=rank.loaded_step or 0)
     if starts.kind is StartKind.STARTED_OVER:
         starts = replace(starts, highest_lost_step=max(starts.highest_lost_step, starts.step_before or 0))
-    return _warn(_with_starts(group, starts), rank, now)
-
-
-def _shows_no_steps(group: Group, starts: StartHistory, now: float) -> bool:
-    """Return whether a restarted script has never shown a step, and probably never will."""
-    return group.generation > 0 and starts.step_before is None and is_unseen(group, now)
+    return starts
 
 
 def judge_start(starts: StartHistory, rank: RankReport) -> StartKind:
@@ -62,26 +102,24 @@ def judge_start(starts: StartHistory, rank: RankReport) -> StartKind:
     return StartKind.STARTED_OVER if set(first.fingerprints) & set(newest.fingerprints) else StartKind.UNVERIFIED
 
 
-def _warn(group: Group, rank: RankReport, now: float) -> Group:
-    starts, report = group.protection.starts, decide_protection(group, now) or group.protection.report
-    if report is None:
+def _warn(group: Group, subject: str, before: StartHistory, starts: StartHistory, rank: RankReport, now: float) -> Group:
+    if starts.kind in (before.kind, StartKind.FIRST, StartKind.RESUMED):
         return group
-    has_new_optimizer = rank.loaded_step == 0
-    resume = group.spec.restart.resume
-    had_no_checkpoint = resume is not None and bool(resume.args) and not rank.has_resume_arguments
+    report = decide_protection(group, now) or group.protection.report
+    if report is None or (not rank.step and _checks_own_start(report)):
+        return group
     steps = max(0, (starts.step_before or 0) - starts.first_step)
     lost = f"{steps:,} step{'s' * (steps > 1)}" if steps else "its earlier work"
     if starts.kind is StartKind.STARTED_OVER:
         text = f"started over, so the job lost {lost}"
-    elif starts.kind is StartKind.UNVERIFIED and has_new_optimizer:
+    elif rank.loaded_step == 0:
         text = f"began with a new optimizer. Unless the script has loaded its weights, it started over and lost {lost}"
-    elif starts.kind is StartKind.UNVERIFIED and (report.level is ProtectionLevel.NONE or had_no_checkpoint):
-        text = f"may have started over. Unless the script has loaded its own checkpoint, the job lost {lost}"
     else:
-        return group
-    sentences = (f"Generation {group.generation} {text}", REMEDIES.get(report.level, report.remedy))
+        text = f"may have started over. KeepStep cannot tell whether the script has loaded its own checkpoint. If not, the job lost {lost}"
+    sentences = (f"{subject} {text}", REMEDIES.get(report.level, report.remedy))
     return group.say(now, EventReason.STARTED_OVER, ". ".join(filter(None, sentences)))
 
 
-def _with_starts(group: Group, starts: StartHistory) -> Group:
-    return group if starts is group.protection.starts else replace(group, protection=replace(group.protection, starts=starts))
+def _checks_own_start(report: ProtectionReport) -> bool:
+    """Return whether KeepStep's code in the rank takes part in the resume, as with the backups of a Keras fit."""
+    return report.level is not ProtectionLevel.NONE and report not in (DECLARED, PROVEN)

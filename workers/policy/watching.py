@@ -38,10 +38,15 @@ def training_since(group: Group, ranks: tuple[RankReport, ...], now: float) -> f
     new_steps = [r.new_step_at for r in ranks]
     if all(t is not None for t in new_steps):
         return max(t for t in new_steps if t is not None)
+    if group.later_stage and ranks[0].updates:
+        return ranks[0].updates.first_step_at
     if group.expects_steps or any(r.reports_steps for r in ranks):
         return None
     launched = max(r.started_at or now for r in ranks)
-    if group.counted_step is not None and not any(node.index in group.roster.draining for node in group.spec.nodes):
+    is_draining = any(node.index in group.roster.draining for node in group.spec.nodes)
+    if (later := group.protection.later_stage) and later.step is not None and not is_draining:
+        return max(r.phase_at or launched for r in ranks) + group.spec.timeouts.start_s  # its first update shows what was lost
+    if group.counted_step is not None and not is_draining:
         return None if all(r.counted for r in ranks) else launched + group.spec.timeouts.start_s  # the script may have no steps left
     return launched if group.recovery is not None else launched + QUIET_S
 
@@ -65,7 +70,7 @@ def silence(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now:
     alive = {r.rank: r for r in ranks if r.ended_at is None}
     if not alive:
         return None
-    if not (group.expects_steps or any(r.reports_steps for r in ranks)):
+    if is_unattached(group, ranks):
         return _unreported_silence(group, seen, alive, now)
     if group.spec.timeouts.hang_s == "auto" and any(r.has_left_trainer for r in alive.values()):
         return _unreported_silence(group, seen, alive, now)
@@ -73,6 +78,11 @@ def silence(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now:
     idle = _age(group, seen, alive, now, lambda status: status.silent | status.idle) if group.spec.timeouts.hang_s == "auto" else age
     limit, name = max(_limit(group, r) for r in alive.values())
     return Silence(age, now - age, limit, name, progress_s=max(0.0, age - idle))
+
+
+def is_unattached(group: Group, ranks: tuple[RankReport, ...]) -> bool:
+    """Return whether no rank reports steps or has to. A script without KeepStep's calls may take any time to reach its trainer."""
+    return not any(r.reports_steps for r in ranks) and (group.protection.is_unasked or not group.expects_steps)
 
 
 def _unreported_silence(group: Group, seen: Observation, alive: dict[int, RankReport], now: float) -> Silence | None:

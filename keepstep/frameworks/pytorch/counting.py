@@ -15,7 +15,7 @@ import sys
 import time
 import weakref
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from functools import cache
 from pathlib import Path
@@ -25,6 +25,8 @@ import torch
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from keepstep.frameworks.pytorch.first_update import InitialWeights
+from keepstep.patches.patch import PatchMismatch
+from keepstep.patches.pytorch import STEP_COUNTING
 from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.protection import NEVER_RESTORES
 from keepstep.protocol.status_page import StatusPage, unix_time
@@ -32,12 +34,19 @@ from keepstep.rank.protection import require_protection
 
 TAKEOVER = 3  # another update becomes the lead if it runs this often without the lead
 PAUSE_S, PAUSE_FACTOR = 1.0, 3.0  # a step that exceeds both, the second as a multiple of the usual time, included other work
-_hooks = contextlib.ExitStack()
+_hooks: list[Any] = []
 
 
-def count_steps() -> None:
-    """Install the hooks. They do nothing outside of a job."""
-    stop_counting()
+def count_steps(before_update: Callable[[Optimizer], None] | None = None) -> None:
+    """Install the hooks. They do nothing outside of a job. ``before_update`` may call this function, but not ``stop_counting``."""
+    _counter.before_update = before_update
+    if _hooks:
+        return
+    try:
+        STEP_COUNTING.check(torch=torch)
+    except PatchMismatch as error:
+        STEP_COUNTING.report_failure(error)
+        return
     uncompiled = cache(torch.compiler.disable)  # not before it is needed, because importing the compiler takes seconds
 
     def before(optimizer: Optimizer, args: Any, options: Any) -> None:
@@ -48,12 +57,23 @@ def count_steps() -> None:
         if not torch.compiler.is_compiling():
             uncompiled(_counter.leave)(optimizer)
 
-    _hooks.enter_context(register_optimizer_step_pre_hook(before))
-    _hooks.enter_context(register_optimizer_step_post_hook(after))
+    _hooks.append(register_optimizer_step_pre_hook(before))
+    _hooks.append(register_optimizer_step_post_hook(after))
+
+
+def check_next_update() -> None:
+    """Check the protection again before the next update, because that belongs to another training."""
+
+    def check(optimizer: Optimizer) -> None:
+        _counter.before_update = None
+        require_protection(NEVER_RESTORES)
+
+    _counter.before_update = check
 
 
 def stop_counting() -> None:
-    _hooks.close()
+    while _hooks:
+        _hooks.pop().remove()
 
 
 @contextlib.contextmanager
@@ -68,6 +88,7 @@ def pause_counting() -> Iterator[None]:
 
 class _StepCounter:
     def __init__(self) -> None:
+        self.before_update: Callable[[Optimizer], None] | None = None
         self._is_off = self._has_entered = False
         self._page: _Page | None = None
         self._lead: tuple[weakref.ref[Optimizer], int] | None = None  # with the id of its first parameter
@@ -78,15 +99,18 @@ class _StepCounter:
 
     def enter(self, optimizer: Optimizer) -> None:
         """Raises ProtectionTooLow."""
-        self._has_entered = True
-        if self._page or self._is_off or "KEEPSTEP_SHM" not in os.environ:
+        is_outermost, self._has_entered = not self._has_entered, True
+        if (self._page and not self.before_update) or self._is_off or "KEEPSTEP_SHM" not in os.environ:
             return
         changes_weights = True
         with contextlib.suppress(Exception):  # ``leave`` reports an unusual optimizer
             changes_weights = not _has_no_rate(optimizer)
-            if changes_weights and _first_update_file():
+            if changes_weights and not self._page and _first_update_file():
                 self._initial = InitialWeights(optimizer)
-        if changes_weights:
+        if changes_weights and self.before_update:
+            if is_outermost:
+                self.before_update(optimizer)
+        elif changes_weights:
             require_protection(NEVER_RESTORES)
 
     def leave(self, optimizer: Optimizer) -> None:

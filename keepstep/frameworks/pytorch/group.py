@@ -21,7 +21,7 @@ from keepstep.frameworks.pytorch.counting import count_steps
 from keepstep.frameworks.pytorch.gpus import check_at_first_use
 from keepstep.frameworks.pytorch.timeouts import note_timeout
 from keepstep.patches.patch import PatchMismatch
-from keepstep.patches.pytorch import FLIGHT_RECORDER, GROUP_GUARD, MISSING_GPUS, STEP_COUNTING, TIMEOUTS
+from keepstep.patches.pytorch import FLIGHT_RECORDER, GROUP_GUARD, MISSING_GPUS, TIMEOUTS
 from keepstep.rank.strangers import cutting_strangers
 
 
@@ -69,19 +69,14 @@ def _guard_groups() -> None:
         GROUP_GUARD.wrap(dist.distributed_c10d, _new_process_group_helper=_create_group)
 
 
-def _count_steps() -> None:
-    STEP_COUNTING.check(torch=torch)
-    count_steps()
-
-
 def _install_hooks() -> None:
     """A script runs with any version of PyTorch, so a hook that does not fit only warns."""
     MISSING_GPUS.attempt(check_at_first_use)
-    for patch, install in ((GROUP_GUARD, _guard_groups), (STEP_COUNTING, _count_steps)):
-        try:
-            install()
-        except PatchMismatch as error:
-            patch.report_failure(error)
+    try:
+        _guard_groups()
+    except PatchMismatch as error:
+        GROUP_GUARD.report_failure(error)
+    count_steps()
 
 
 _install_hooks()

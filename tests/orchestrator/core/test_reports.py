@@ -25,6 +25,7 @@ from workers.contract.messages import (
     RankReport,
     RankState,
 )
+from workers.contract.protection import LaterStage, ProtectionState, StartHistory
 from workers.policy.group import KEPT_INCIDENTS
 
 
@@ -127,6 +128,15 @@ def test_counted_steps_outlive_a_lost_attempt(loaded: int | None, counted: int, 
     assert group_spec(training.job, training.attempt, ROOTS).prior_counted_step == 40
     (closed,) = training.report(attempt=2, counted_step=counted, resumed_step=loaded, started_at=NOW + 9).incidents
     assert (closed.last_step, (closed.lost_steps, closed.recovery_seconds)) == (40, figures)
+
+
+def test_a_lost_attempt_includes_the_loss_of_a_later_stage() -> None:
+    training = TrainingJob()
+    (lost,) = training.report(GroupPhase.ENDED, best_step=40, outcome=Outcome.LOST).incidents
+    training.job, training.attempt = replace(training.job, attempt=2), attempt(number=2)
+    later = LaterStage(40, lost.generation, lost.generation, StartHistory(step_before=7), step=1, resumed_step=0)
+    (closed,) = training.report(attempt=2, resumed_step=40, started_at=NOW + 9, protection=ProtectionState(later_stage=later)).incidents
+    assert closed.lost_steps == 7
 
 
 def test_a_crash_loop_saves_every_incident_but_does_not_grow_the_job() -> None:

@@ -10,10 +10,10 @@ import pytest
 
 from keepstep.protocol.protection import NEVER_RESTORES, FirstUpdate, ProtectionLevel, ProtectionReport
 from keepstep.reasons import Reason
-from tests.workers.make import GENERATION, NOW, group, rank, ranks_seen, recovery, silent, spec
+from tests.workers.make import GENERATION, NOW, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
 from workers.contract.group_spec import ResumePolicy
 from workers.contract.messages import RankReport
-from workers.contract.protection import ProtectionState, StartHistory, StartKind
+from workers.contract.protection import CountedUpdates, ProtectionState, StartHistory, StartKind
 from workers.contract.timesheet import Bucket
 from workers.policy.group import Group, Stage, new_group
 from workers.policy.protection import DECLARED, PROVEN, SNAPSHOTS, UNSEEN
@@ -118,10 +118,63 @@ def test_starting_over_needs_no_incident_to_be_noticed() -> None:
     assert "lost 40 steps" in warnings(decide(new_job(prior_best_step=40), [rank(n, restored=0, step=1) for n in range(2)]))[0]
 
 
-@pytest.mark.parametrize("has_arguments", [True, False])
-def test_restart_resume_excuses_only_a_start_with_a_checkpoint(has_arguments: bool) -> None:
-    after = decide(restarted(**RESUME), counted(first_update=OTHER, has_resume_arguments=has_arguments))
-    assert len(warnings(after)) == (not has_arguments)
+@pytest.mark.parametrize(
+    ("before", "ranks", "is_in_doubt"),
+    [
+        pytest.param(restarted(**RESUME), counted(first_update=OTHER), True, id="SGD without a seed"),
+        pytest.param(new_job(**RESUME), both(started_at=NOW - 31), True, id="no steps"),
+        pytest.param(new_job(), both(started_at=NOW - 31, protection=FALLBACK), False, id="the rank checks its backups"),
+    ],
+)
+def test_own_checkpoints_do_not_prove_a_resume(before: Group, ranks: list[RankReport], is_in_doubt: bool) -> None:
+    assert ["cannot tell" in text for text in warnings(decide(before, ranks))] == [True] * is_in_doubt
+
+
+@pytest.mark.parametrize("had_switched", [True, False])
+def test_a_resumed_optimizer_proves_nothing_about_the_next_one(had_switched: bool) -> None:
+    job = replace(new_job(), generation=GENERATION - 1)
+    job = decide(job, counted(generation=GENERATION - 1, first_update=None if had_switched else FIRST))
+    job = decide(replace(job, generation=GENERATION), counted(loaded_step=4, first_update=OTHER))
+    assert not warnings(job)
+    assert len(warnings(decide(decide(job, counted()), counted()))) == had_switched
+
+
+@pytest.mark.parametrize("first_stage", [{"restored": 40, "protection": NEVER_RESTORES}, {}], ids=["restored", "skipped"])
+@pytest.mark.parametrize(
+    ("loaded", "update", "words", "lost", "repeated_s"),
+    [(None, FIRST, "lost 7 steps", 7, 6), (None, OTHER, "cannot tell", None, 0), (4, OTHER, None, 3, 2)],
+)
+def test_a_later_stage_has_its_own_start(
+    first_stage: dict[str, Any], loaded: int | None, update: FirstUpdate, words: str | None, lost: int | None, repeated_s: float
+) -> None:
+    job = replace(new_job(prior_best_step=40), generation=GENERATION - 1)
+    before = {"updates": CountedUpdates(7, None, NOW - 28, NOW - 22), "first_update": FIRST, "started_at": NOW - 29}
+    job = decide(job, both(generation=GENERATION - 1, restored=40, protection=NEVER_RESTORES, **before))
+    failure = recovery(NOW - 21, NOW - 21, NOW - 21)
+    failure = replace(failure, incident=replace(failure.incident, generation=GENERATION - 1, lost_steps=0))
+    job = decide(replace(job, generation=GENERATION, training=False, recovery=failure), both(**first_stage))
+    ranks = both(updates=CountedUpdates((loaded or 0) + 11, loaded, NOW - 11, NOW - 1), first_update=update, **first_stage)
+    job = decide(decide(job, ranks), ranks)
+    assert [words in text for text in warnings(job)] == ([True] if words else [])
+    assert (job.incidents[0].lost_steps, job.best_step) == (lost, 40)
+    seconds = job.books.seconds
+    assert (seconds.get(Bucket.REPEATED_STEPS, 0), seconds[Bucket.UNMEASURED]) == pytest.approx((repeated_s, 16 - repeated_s))
+    assert decide(job, [rank(n, step=41) for n in range(2)]).protection.later_stage is None
+
+
+@pytest.mark.parametrize(
+    ("earlier", "stage"),
+    [
+        pytest.param([rank(n, restored=0, is_unasked=True) for n in range(2)], Stage.TRAINING, id="a trainer"),
+        pytest.param(counted(), Stage.TRAINING, id="a plain loop"),
+        pytest.param([rank(n, restored=0) for n in range(2)], Stage.STOPPING, id="our calls"),
+    ],
+)
+def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankReport], stage: Stage) -> None:
+    job = replace(decide(new_job(), earlier), training=False, stacks_asked_at=NOW - 1)
+    loading = [status(n, silent(n), silent={n: 9000.0}, stacks=(stacks(n, "load (train.py:3)"),), stacks_of=NOW - 1) for n in range(2)]
+    after = decide_group(job, look(*loading), NOW).group
+    assert (after.stage, after.pauses) == (stage, ())
 
 
 def test_a_trainer_that_steps_down_after_each_start_keeps_its_count() -> None:
