@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 
+from keepstep.protocol.protection import LATER_LOOP
 from keepstep.protocol.report import RankPhase
 from keepstep.reasons import Reason
 from workers.contract.agent_messages import AgentStatus
@@ -41,6 +42,8 @@ def training_since(group: Group, ranks: tuple[RankReport, ...], now: float) -> f
     if group.later_stage and ranks[0].updates:
         return ranks[0].updates.first_step_at
     if group.expects_steps or any(r.reports_steps for r in ranks):
+        return None
+    if any(r.protection == LATER_LOOP and r.restored is None for r in ranks):  # the restored state belongs to a stage after that loop
         return None
     launched = max(r.started_at or now for r in ranks)
     is_draining = any(node.index in group.roster.draining for node in group.spec.nodes)

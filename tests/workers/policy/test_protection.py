@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.protocol.protection import NEVER_RESTORES, FirstUpdate, ProtectionLevel, ProtectionReport
+from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES, FirstUpdate, ProtectionLevel, ProtectionReport
 from keepstep.reasons import Reason
 from tests.workers.make import GENERATION, NOW, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
 from workers.contract.group_spec import ResumePolicy
@@ -175,6 +175,10 @@ def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankR
     loading = [status(n, silent(n), silent={n: 9000.0}, stacks=(stacks(n, "load (train.py:3)"),), stacks_of=NOW - 1) for n in range(2)]
     after = decide_group(job, look(*loading), NOW).group
     assert (after.stage, after.pauses) == (stage, ())
+
+
+def test_a_loop_before_the_restored_stage_is_part_of_the_recovery() -> None:
+    assert not decide(group(Stage.TRAINING, recovery=recovery(NOW - 21, NOW - 21, NOW - 21)), both(protection=LATER_LOOP)).training
 
 
 def test_a_trainer_that_steps_down_after_each_start_keeps_its_count() -> None:
