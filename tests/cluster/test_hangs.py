@@ -139,4 +139,5 @@ def test_a_deadlock_in_a_script_that_never_calls_keepstep(server: Server) -> Non
     (incident,) = job.items("incidents")
     assert (incident["cause"], incident["last_step"], incident["resumed_step"], incident["lost_steps"]) == ("hang", 17, 10, 7)
     assert incident["phases_ms"]["first_step"] >= 7 * 20
-    assert not {"Restoring", "FinishedWithoutProgress", "CheckpointFailed"} & set(job.reasons())
+    assert job.messages("Restoring", "") == job.messages("Restoring", "overwrites its files")
+    assert not {"FinishedWithoutProgress", "CheckpointFailed"} & set(job.reasons())

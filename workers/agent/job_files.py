@@ -12,6 +12,7 @@ import re
 import time
 from collections.abc import Callable, Coroutine
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from keepstep.reasons import EventReason
@@ -32,6 +33,7 @@ LOGS_S, FILES_S = 2.0, 5.0  # between copies while ranks run
 WATCH_S = 0.5  # between looks at the script's own checkpoints, and at the files that a restart may overwrite
 WATCH_SHARE = 0.2  # of the time, at most
 QUICK_S = 0.1  # the longest that a recovery from KeepStep's state waits for copies
+QUICK_OUTSIDE_S = 3.0  # in addition, if it has to search places outside the job's folder
 STALL_S = 20.0  # without progress, while ranks wait for their restart
 PATIENT_STALL_S = 120.0  # the same when no rank waits
 STORE_PAUSES_S = (1.0, 4.0, 15.0, 60.0)  # between attempts to store outputs; if all fail, the ranks have to run again
@@ -72,12 +74,12 @@ class JobFiles:
         self._cancel(lambda kind, of: kind in ("store", "share", "prepare", "hold", "guard", "watch") and of <= generation)
         restart = self._current_restart
         has_copies = restart and (restart.watch or restart.guard.has_copies)
-        if self._mirror is not None or (has_copies and self._ranks.all_succeeded):
+        if self._mirror is not None or (has_copies and self._ranks.all_succeeded) or (restart and restart.has_suspect):
             self._once("stop", generation, self._copy_rest)
 
     async def prepare(self, order: PrepareFiles, wait_s: float) -> tuple[str, ...] | None:
         """Get the script's files ready, once for each generation. Return the arguments of ``restart.resume``; None: call again."""
-        has_work = self._is_first and (order.generation > 0 or self._ranks.spec.restart.resume)
+        has_work = self._ranks.spec.restart.resume or (self._is_first and order.generation > 0)
         if self._mirror is None and not has_work:
             return ()
         task = self._once("prepare", order.generation, partial(self._prepare, order))
@@ -97,18 +99,27 @@ class JobFiles:
         if self._mirror is not None and not await self._pull(self._mirror, order.generation):
             return None
         restart = RestartFiles(self._ranks, order, self._say)
-        if self._is_first and not order.has_state and not await self._choose_checkpoint(restart):
+        if self._is_first and not await self._choose_checkpoint(restart):
             return None
         self._restart = restart
-        if order.generation > 0:
-            may_start = asyncio.Event()
-            self._once("hold", order.generation, partial(self._hold, restart, may_start))
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(may_start.wait(), QUICK_S if order.has_state else None)
-        if restart.watch:
-            follow = partial(restart.follow_saves, partial(self._list_busy, order.generation))
-            self._once("watch", order.generation, partial(self._keep_looking, follow))
+        if self._mirror is not None and self._is_first:
+            await self._try_keeping(restart.mark_start, STALL_S)
+        if order.generation > 0 and (self._is_first or self._mirror is not None):
+            await self._wait_for_copies(restart)
+        if restart.watch or restart.shares_checkpoints:
+            look = restart.follow_saves if restart.watch else restart.publish_open_files
+            writing = partial(self._list_busy, order.generation)
+            self._once("watch", order.generation, partial(self._keep_looking, lambda tick: look(writing, tick)))
         return restart.arguments
+
+    async def _wait_for_copies(self, restart: RestartFiles) -> None:
+        may_start = asyncio.Event()
+        self._once("hold", restart.order.generation, partial(self._hold, restart, may_start))
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(may_start.wait(), QUICK_S if restart.order.has_state else None)
+        if restart.has_places:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(may_start.wait(), QUICK_OUTSIDE_S)
 
     async def _choose_checkpoint(self, restart: RestartFiles) -> bool:
         """Return whether the ranks may start. An error must not make them start over."""
@@ -234,7 +245,7 @@ class JobFiles:
         if self._mirror is not None and self._ranks.reports() and ("stop", generation) not in self._tasks:
             self._mirror.push((self._attempt, generation), tick, partial(self._list_busy, generation))
 
-    def _list_busy(self, generation: int) -> set[int] | None:
+    def _list_busy(self, generation: int) -> dict[int, Path] | None:
         """Return the inodes that are being written. A killed rank closes its files too, so return None unless all ranks are still there."""
         ranks = self._ranks
         inodes = inodes_being_written(group_processes(ranks.spec.job_id))

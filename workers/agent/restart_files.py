@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import posixpath
 import shlex
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from fnmatch import fnmatchcase
+from functools import cached_property
+from itertools import takewhile
 from pathlib import Path, PurePosixPath
 
 from keepstep.reasons import EventReason
@@ -17,11 +20,15 @@ from workers.agent.ranks import Ranks
 from workers.checkpoint.storage import local_path
 from workers.contract.group_spec import SAVED_PREFIX, ResumePolicy
 from workers.contract.orders import PrepareFiles
+from workers.files.checkpoint_rules import name_series
+from workers.files.checkpoint_watch import CheckpointWatch
 from workers.files.index import files_folder, newest, read_indexes
 from workers.files.mirror import Mirror, Writing
-from workers.files.overwrites import OverwriteGuard, Say, find_named_places
-from workers.files.own_checkpoints import CheckpointWatch, OwnCheckpoints
-from workers.files.script_files import BACKUP, OUTSIDE, ScriptFiles
+from workers.files.named_places import find_named_places
+from workers.files.open_files import OpenFileLists
+from workers.files.overwrites import OverwriteGuard, Say
+from workers.files.own_checkpoints import OwnCheckpoints
+from workers.files.script_files import BACKUP, OUTSIDE, STARTED, ScriptFiles
 from workers.files.tree import Tick, is_below
 
 RECOVERY_S = 5.0  # large copies leave the disk and the CPU to a recovery for at most this long
@@ -35,10 +42,29 @@ class RestartFiles:
         self._ranks, self._spec, self._say = ranks, ranks.spec, say
         self.order = order
         self._files = ScriptFiles(ranks.logs, reaches_outside=not ranks.spec.in_container)
-        self.guard = OverwriteGuard(self._files, order.generation, ranks.spec.restart.keep_gb, say)
+        self.guard = OverwriteGuard(self._files, order.generation, ranks.spec.restart.keep_gb, say, self._is_rotation)
         self.watch: CheckpointWatch | None = None
         self.arguments: tuple[str, ...] = ()
         self._watching = threading.Lock()
+        self._series: str | None = None  # of the checkpoint from which the script starts
+        self.has_places = False  # outside the job's folder
+
+    @property
+    def shares_checkpoints(self) -> bool:
+        """Whether several nodes may write the matches of ``restart.resume.when`` to one disk."""
+        resume = self._spec.restart.resume
+        return (
+            resume is not None and len(self._spec.nodes) > 1 and (bool(local_path(self._spec.storage_url)) or resume.when.startswith("/"))
+        )
+
+    @cached_property
+    def _open_files(self) -> OpenFileLists:
+        return OpenFileLists(self._spec.storage_url, self.order.generation)
+
+    def mark_start(self, tick: Tick) -> None:
+        """Let later nodes know which files outside are older than the job."""
+        if self._files.stat(STARTED) is None:
+            self._files.write(STARTED, [], self._files.read_start_ns(), durable=False)
 
     def choose_checkpoint(self, resume: ResumePolicy, find_parent_url: Callable[[], str | None], tick: Tick) -> None:
         """Set ``arguments``."""
@@ -46,13 +72,17 @@ class RestartFiles:
         if not own.record.has_started and (parent_url := find_parent_url()):
             self._inherit(own, parent_url, tick)
         choice = own.prepare(self.order.generation, self.order.rejected, tick)
-        sees_all = len(self._spec.nodes) == 1 or local_path(self._spec.storage_url) is not None or resume.when.startswith("/")
-        self.watch = CheckpointWatch(own, choice, self._spec.restart.keep_gb, sees_all)
+        sees_all = len(self._spec.nodes) == 1 or self.shares_checkpoints
+        other_nodes = self._open_files if self.shares_checkpoints else None
+        self.watch = CheckpointWatch(own, choice, self._spec.restart.keep_gb, sees_all, other_nodes)
         if choice.checkpoint is None:
             text = f"starts without restart.resume.args, because no whole checkpoint matches {resume.when}"
         else:
+            self._series = name_series(choice.checkpoint.name)
             self.arguments = tuple(word.replace("{newest}", own.format_path(choice.checkpoint)) for word in resume.args)
             text = f"starts from the script's checkpoint {choice.checkpoint.path}, with {shlex.join(self.arguments) or 'the same command'}"
+            if self.order.has_state:
+                text += ". A training with snapshots gets its state from KeepStep, so don't load that checkpoint after `run.restore`"
         self._say(f"generation {self.order.generation} {text}", EventReason.RESTORING)
 
     def _inherit(self, own: OwnCheckpoints, parent_url: str, tick: Tick) -> None:
@@ -81,25 +111,60 @@ class RestartFiles:
                 tick()
                 time.sleep(0.05)
 
-        if self.order.has_state:
-            self.guard.hold((), tick, yield_to_recovery)
-            return
-        places = set(find_named_places(self._files, (*self._spec.command[1:], *self._ranks.job_variables.values())))
+        program, *arguments = self._spec.command
+        command = arguments if program.startswith("/") else (program, *arguments)
+        places = find_named_places(self._files, (*command, *self._ranks.job_variables.values()))
         if self.watch:
             places.update(one.name for one in self.watch.checkpoints.list_all(tick) if is_below(one.name, OUTSIDE))
-        self.guard.hold(places, tick)
+        self.has_places = bool(places)
+        self.guard.hold(places, tick, yield_to_recovery if self.order.has_state else lambda: None)
+        if self._ranks.index == self._spec.lineup[0]:
+            self._say(self.guard.describe_reach(), EventReason.RESTORING)
+
+    def _is_rotation(self, name: str) -> bool:
+        """Return whether a script that has resumed has replaced its checkpoint, or deleted a numbered file."""
+        starts = [rank.loaded_step if rank.restored is None else rank.restored for rank in self._ranks.reports()]
+        if 0 in starts or not (any(starts) or self._series):
+            return False
+        if self._series and is_below(name_series(name), self._series):
+            return True
+        place = max((place for place in self.guard.places if is_below(name, place)), key=len, default="")
+        return any(map(str.isdigit, name.removeprefix(place))) and self._files.stat(name) is None
 
     def follow_saves(self, writing: Writing, tick: Tick) -> None:
         assert self.watch is not None
-        if any(rank.first_step_at for rank in self._ranks.reports()):
-            self.watch.doubtful = None
         with self._watching:
+            if self._has_stepped:
+                self.watch.note_progress()
             self.watch.look(time.monotonic(), writing, tick)
+
+    @property
+    def _has_stepped(self) -> bool:
+        return any(rank.first_step_at and rank.generation == self.order.generation for rank in self._ranks.reports())
+
+    def publish_open_files(self, writing: Callable[[], Mapping[int, Path] | None], tick: Tick) -> None:
+        """Tell the node that follows the saves what this one is writing. After a rank has died, the last list stays."""
+        assert self._spec.restart.resume is not None
+        if (busy := writing()) is None:
+            return
+        parts = Path(self._spec.restart.resume.when.replace(SAVED_PREFIX, "../saved/")).parts
+        top = self._files.resolve(Path(self._files.home, "work", *takewhile(lambda part: not glob.has_magic(part), parts))) or OUTSIDE
+        names = [name for name in map(self._files.resolve, busy.values()) if name and is_below(name, top)]
+        self._open_files.publish(self._ranks.index, names)
+
+    @property
+    def has_suspect(self) -> bool:
+        return self.watch is not None and self.watch.checkpoints.record.suspect is not None
 
     def finish(self, tick: Tick) -> None:
         """Keep what the ranks have overwritten. If the script has run to its end, remove all other copies."""
         if not self._ranks.all_succeeded or any(rank.signaled_by_us for rank in self._ranks.reports()):
             self.guard.keep_overwritten(tick)
+            if self.watch and self.has_suspect:
+                with self._watching:
+                    if self._has_stepped:
+                        self.watch.note_progress()
+                    self.watch.checkpoints.return_suspect(tick)
             return
         self.guard.release(tick)
         if self.watch:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 JITTER_NS = 50_000_000  # ranks that save at once finish in any order
 
@@ -19,6 +19,11 @@ class OwnCheckpoint:
     stored_at: str  # ``name``, unless it is a backup
     files: dict[str, tuple[int, int]]  # size and time in ns, by what follows the name; "" for a single file
     written_ns: int  # 0: it came with the job's code
+    logs: dict[str, tuple[int, int]] = field(default_factory=dict, compare=False)  # in its folder, but not part of a save
+
+    @property
+    def all_files(self) -> dict[str, tuple[int, int]]:
+        return self.files | self.logs
 
     @property
     def is_folder(self) -> bool:
@@ -32,6 +37,19 @@ class OwnCheckpoint:
     def fingerprint(self) -> str:
         return hashlib.sha256(ascii((self.name, sorted(self.files.items()))).encode()).hexdigest()[:16]
 
+    def split_logs(self, names: Collection[str]) -> OwnCheckpoint:
+        """Return it with these files as its logs, unless they are all that the script saves."""
+        logs = {file: facts for file, facts in self.all_files.items() if file in names}
+        files = {file: facts for file, facts in self.all_files.items() if file not in logs}
+        if logs == self.logs or not any(size for size, _ in files.values()):
+            return self
+        written_ns = max(written_ns for _, written_ns in files.values()) if self.written_ns else 0
+        return replace(self, files=files, logs=logs, written_ns=written_ns)
+
+    def is_part_of(self, other: OwnCheckpoint) -> bool:
+        """Return whether it is ``other``, or a backup from the same save."""
+        return self.name == other.name and self.files.items() <= other.files.items()
+
     def list_rewritten(self, earlier: OwnCheckpoint) -> list[str]:
         return [file for file, facts in earlier.files.items() if self.files.get(file, facts) != facts]
 
@@ -41,10 +59,15 @@ def sort_newest_first(checkpoints: Iterable[OwnCheckpoint]) -> list[OwnCheckpoin
     return sorted(checkpoints, key=lambda one: (one.written_ns, [*map(int, re.findall(r"\d+", one.name))], one.name), reverse=True)
 
 
+def name_series(name: str) -> str:
+    """Return what the names of a script's successive checkpoints have in common."""
+    return re.sub(r"\d+", "", name)
+
+
 def find_gap(checkpoint: OwnCheckpoint, older: Sequence[OwnCheckpoint], unverified: Collection[str]) -> str | None:
     """Return why it looks half-written beside the one before it. ``unverified``: its files that may be cut short."""
-    series = re.sub(r"\d+", "", checkpoint.name)
-    before = next((one for one in older if one.bytes and re.sub(r"\d+", "", one.name) == series), None)
+    series = name_series(checkpoint.name)
+    before = next((one for one in older if one.bytes and name_series(one.name) == series), None)
     if before is None:
         return None
     if len(checkpoint.files) < len(before.files):

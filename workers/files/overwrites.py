@@ -41,29 +41,25 @@ def select_newest(files: Mapping[str, os.stat_result], room: int) -> list[str]:
     return sorted(chosen, key=lambda name: max(SMALL_BYTES, files[name].st_size))
 
 
-def find_named_places(files: ScriptFiles, words: Iterable[str]) -> Iterator[str]:
-    """Yield the user's own files and folders outside the job that ``words`` name, as in ``--out=/scratch/run``."""
-    for path in {word.rpartition("=")[2].strip("'\"") for text in words for word in (text, *text.split())}:
-        with contextlib.suppress(OSError):
-            name = files.resolve(Path(path)) if path.startswith("/") else None
-            is_hidden = "/." in f"{os.path.normpath(path)}{name}"  # as credentials are
-            info = files.stat(name) if name and is_below(name, OUTSIDE) and not is_hidden else None
-            if name and info and info.st_uid == os.geteuid() and not info.st_mode & stat.S_ISVTX:  # /tmp is everyone's
-                yield name
-
-
 class OverwriteGuard:
-    """Guards earlier files against one generation. All methods block, and raise OSError."""
+    """Guards earlier files against one generation. All methods block, and raise OSError.
 
-    def __init__(self, files: ScriptFiles, generation: int, keep_gb: float, say: Say) -> None:
+    ``is_routine``: whether the script would also have replaced that file without a restart. Its copy is kept without an event."""
+
+    def __init__(
+        self, files: ScriptFiles, generation: int, keep_gb: float, say: Say, is_routine: Callable[[str], bool] = lambda name: False
+    ) -> None:
         self._files, self._generation, self._keep_gb, self._say = files, generation, keep_gb, say
         self._top = f"{HELD}/{generation}"
+        self._is_routine = is_routine
         self.has_copies = False
+        self.places: set[str] = set()  # outside the job's folder, and searched to their end
 
     def hold(self, places: Iterable[str], tick: Tick, before_slow_copy: Callable[[], None] = lambda: None) -> None:
         """Copy what the job has written in its own folders and in ``places``."""
         self._take_over(tick)
-        written = dict(found for top in (*SCRIPT_TOPS, *places) for found in self._list_written(top, tick))
+        self.places = set(places)
+        written = dict(found for top in (*SCRIPT_TOPS, *self.places) for found in self._list_written(top, tick))
         held = self._list_held()
         chosen = self._select(written, held)
         self.has_copies = bool(chosen or held)
@@ -79,6 +75,11 @@ class OverwriteGuard:
         if missed:
             text = f"these files have no copy from before the restart, because they changed first or are private: {show_names(missed)}"
             self._say(text, EventReason.RECORD_INCOMPLETE)
+
+    def describe_reach(self) -> str:
+        places = ", ".join(filter(None, ("its working directory", "KEEPSTEP_CHECKPOINT_DIR", show_names(self.places))))
+        remedy = f"Save in one of these, or put the absolute path of your folder in `env` (up to {MAX_SEARCHED_OUTSIDE} files, no image)"
+        return f"if the restarted script overwrites its files, kept/ gets the old ones only from these places: {places}. {remedy}"
 
     def keep_overwritten(self, tick: Tick, thorough: bool = False) -> None:
         """Give the user the copies of files that have lost bytes. Unless ``thorough``, compare only the end of a large copy."""
@@ -106,7 +107,7 @@ class OverwriteGuard:
                 earlier.release(tick)
 
     def _list_written(self, top: str, tick: Tick) -> Iterator[tuple[str, os.stat_result]]:
-        start_ns = self._files.read_start_ns()
+        start_ns = self._files.read_start_ns(top)
         found = self._files.walk(top)
         limit = MAX_SEARCHED_OUTSIDE if is_below(top, OUTSIDE) else MAX_SEARCHED
         for name, info in islice(found, limit):
@@ -114,7 +115,11 @@ class OverwriteGuard:
             is_written = stat.S_ISREG(info.st_mode) and info.st_size and info.st_ctime_ns > start_ns and not is_transient(name)
             if is_written and not (is_below(top, OUTSIDE) and _is_foreign(name, top, info)):
                 yield name, info
-        if next(found, None):
+        if next(found, None) is None:
+            return
+        if is_below(top, OUTSIDE):
+            self.places.discard(top)
+        else:
             text = f"{show_name(top)} has over {limit} files, so a restart may overwrite some without a copy. Move data to `inputs`"
             self._say(text, EventReason.RECORD_INCOMPLETE)
 
@@ -167,7 +172,8 @@ class OverwriteGuard:
             target = self._files.choose_kept_name(name, f"before-generation-{self._generation}")
             with contextlib.suppress(FileNotFoundError):  # another agent on this machine was faster
                 self._files.move(f"{self._top}/{name}", target)
-                kept.append(target)
+                if not self._is_routine(name):
+                    kept.append(target)
         if kept:
             text = f"the script replaced or deleted files from before its restart. `keepstep download` has the old ones: {show_names(kept)}"
             self._say(text, EventReason.FILES_KEPT)

@@ -1,15 +1,17 @@
 """Finds the checkpoint for ``restart.resume``, and keeps a backup of one that the script writes in place.
 
 A checkpoint is *settled* once we have seen that the script finished it. Until then, it is compared with the one before it. It is also
-*doubtful*, unless its format proves it whole: if the script then fails before it makes progress, the next start uses the one before.
-A torn checkpoint is moved aside, never deleted.
+*doubtful* if there is one before it, and its format does not prove it whole. If the script keeps failing on it, it becomes the *suspect*:
+it is moved aside for one start from the one before, and comes back unless that start makes progress. No checkpoint is ever deleted.
 """
 
 from __future__ import annotations
 
 import contextlib
 import glob
+import os
 import stat
+import time
 import uuid
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -25,16 +27,16 @@ from workers.checkpoint.storage import read_small
 from workers.contract.group_spec import SAVED_PREFIX
 from workers.files.checkpoint_rules import OwnCheckpoint, find_gap, sort_newest_first
 from workers.files.formats import is_whole
-from workers.files.mirror import Writing
 from workers.files.overwrites import MAX_SEARCHED, Say
-from workers.files.script_files import BACKUP, GB, KEPT, OUTSIDE, SCRIPT_TOPS, ScriptFiles, describe_limit, show_name
+from workers.files.script_files import BACKUP, KEPT, OUTSIDE, SCRIPT_TOPS, ScriptFiles, show_name
 from workers.files.tree import Changed, Tick, is_below
+from workers.system.processes import inodes_being_written
 
 DELETED = f"{KEPT}/deleted"
 RECORD = "record.json"
 RECORD_BYTES = 32 << 20
-FILE_SETTLES_S = 1.0  # a script that fails in a save closes the file before it ends
-FOLDER_SETTLES_S = 60.0  # a script may pause between the files of a folder
+_OWN_FOLDER = "Give each job its own folder, or jobs resume from each other's checkpoints"
+QUIET_S = 30.0  # without a change, before we move one that another job may be writing
 
 
 @dataclass(frozen=True)
@@ -44,6 +46,8 @@ class _Record:
     settled: str | None = None  # a fingerprint
     has_started: bool = False  # a retry needs its parent no more
     foreign: tuple[str, ...] = ()  # fingerprints of the torn ones outside that were there before the job
+    suspect: OwnCheckpoint | None = None
+    logs: tuple[str, ...] = ()
 
 
 _RECORD = TypeAdapter(_Record)
@@ -52,8 +56,12 @@ _RECORD = TypeAdapter(_Record)
 @dataclass
 class Choice:
     checkpoint: OwnCheckpoint | None = None
-    is_doubtful: bool = False
+    fallback: OwnCheckpoint | None = None  # the one before, if ``checkpoint`` is doubtful
     torn: list[tuple[OwnCheckpoint, str]] = field(default_factory=list)  # the newer ones, each with the reason
+
+    @property
+    def is_doubtful(self) -> bool:
+        return self.fallback is not None
 
 
 class OwnCheckpoints:
@@ -83,7 +91,7 @@ class OwnCheckpoints:
         """Return the matches and the backup, the newest first."""
         matches = {one.name: one for one in self._list_matches(tick)}
         found = list(matches.values())
-        backup = self.record.backup
+        backup = self.record.backup.split_logs(self.record.logs) if self.record.backup else None
         if backup and self._has_backup(backup) and not (backup.name in matches and matches[backup.name].files == backup.files):
             found.append(backup)
         return sort_newest_first(found)
@@ -101,14 +109,14 @@ class OwnCheckpoints:
             found = {file: info for file, info in islice(self.files.walk(name), MAX_SEARCHED) if stat.S_ISREG(info.st_mode)}
             files = {file.removeprefix(name): (info.st_size, info.st_mtime_ns) for file, info in found.items()}
             times = [info.st_mtime_ns for info in found.values() or [top] if info.st_ctime_ns > start_ns or is_below(name, OUTSIDE)]
-            yield OwnCheckpoint(path, name, name, files, max(times, default=0))
+            yield OwnCheckpoint(path, name, name, files, max(times, default=0)).split_logs(self.record.logs)
 
     def _has_backup(self, backup: OwnCheckpoint) -> bool:
         """The job can write the record, and a lost node may have stored only a part of the files."""
         if not (is_plain_path(backup.stored_at) and is_plain_path(backup.name) and is_below(backup.stored_at, BACKUP)):
             return False
         sizes = {file.removeprefix(backup.stored_at): info.st_size for file, info in self.files.walk(backup.stored_at)}
-        return sizes == {file: size for file, (size, _) in backup.files.items()}
+        return sizes == {file: size for file, (size, _) in backup.all_files.items()}
 
     def inspect(self, checkpoint: OwnCheckpoint, tick: Tick) -> tuple[str | None, list[str]]:
         """Return why it is certainly torn, and the files whose format cannot tell."""
@@ -125,46 +133,101 @@ class OwnCheckpoints:
 
     def choose(self, rejected: str | None, tick: Tick) -> Choice:
         """Find the newest whole checkpoint, and change nothing. ``rejected``: the fingerprint of one on which the script has failed."""
-        choice = Choice()
         found = self.list_all(tick)
-        failed = next((one for one in found[:1] if one.fingerprint == rejected), None)
+        torn: list[tuple[OwnCheckpoint, str]] = []
+        newest, unverified = self._find_intact(found, torn, tick)
+        if newest is None:
+            may_hold_several = found and found[0].is_folder and found[0].bytes and not glob.has_magic(self.when)
+            return Choice(found[0]) if may_hold_several else Choice(torn=torn)
+        was_last_written = all(one.name == newest.name for one, _ in torn)
+        is_settled = newest.fingerprint == self.record.settled or not newest.written_ns
+        if is_settled or not was_last_written or not (newest.is_folder or unverified):
+            return Choice(newest, torn=torn)
+        older = found[len(torn) + 1 :]
+        between: list[tuple[OwnCheckpoint, str]] = []
+        fallback, _ = self._find_intact([one for one in older if not one.is_part_of(newest)], between, tick)
+        suspicion = "the script failed on it twice" if newest.fingerprint == rejected else find_gap(newest, older, unverified)
+        if suspicion and fallback:  # a suspicion alone never makes a job start over
+            return Choice(fallback, torn=[*torn, (newest, suspicion), *between])
+        return Choice(newest, fallback, torn)
+
+    def _find_intact(
+        self, found: Sequence[OwnCheckpoint], torn: list[tuple[OwnCheckpoint, str]], tick: Tick
+    ) -> tuple[OwnCheckpoint | None, list[str]]:
+        """Return the first that is not certainly torn, with its unverified files. Add those before it to ``torn``."""
         for one in found:
             problem, unverified = self.inspect(one, tick)
-            is_settled = one.fingerprint == self.record.settled or not one.written_ns
-            if failed and one.name == failed.name and one.files.items() <= failed.files.items():  # or a backup from the same save
-                problem = "the script failed on it"
-            elif problem is None and not is_settled and one is found[0]:
-                problem = find_gap(one, found[1:], unverified)
             if problem is None:
-                was_last_written = all(torn.name == one.name for torn, _ in choice.torn)
-                is_proven = is_settled or not (one.is_folder or unverified)
-                return Choice(one, was_last_written and not is_proven and not failed, choice.torn)
-            choice.torn.append((one, problem))
-        if found and found[0].is_folder and found[0].bytes and not (failed or glob.has_magic(self.when)):
-            return Choice(found[0], is_doubtful=True)  # it may hold several checkpoints, among which the script chooses
-        return choice
+                return one, unverified
+            torn.append((one, problem))
+        return None, []
 
     def prepare(self, generation: int, rejected: str | None, tick: Tick) -> Choice:
         """Make the newest whole checkpoint the newest match, because a script may look for it by itself."""
+        self.return_suspect(tick)  # its agent may have died
+        before = list(self._list_matches(tick))
         choice = self.choose(rejected, tick)
         chosen = choice.checkpoint
         if generation == 0:  # this job has written nothing outside, so it must move nothing there
             self.save(replace(self.record, foreign=tuple(torn.fingerprint for torn, _ in choice.torn if is_below(torn.name, OUTSIDE))))
             if chosen and is_below(chosen.name, OUTSIDE):
-                choice.is_doubtful = False
+                choice.fallback = None
         for torn, problem in choice.torn:
             if torn.stored_at == torn.name:
-                may_move = torn.written_ns and torn.fingerprint not in self.record.foreign
-                where = f". KeepStep moved it to {show_name(self._set_aside(torn.name, 'torn'))}" if may_move else ""
-                self.say(f"the script's checkpoint {torn.path} is not used, because {problem}{where}", EventReason.STATE_UNUSABLE)
+                outcome = self._clear_away(torn, torn.fingerprint == rejected, tick)
+                self.say(f"the script's checkpoint {torn.path} is not used, because {problem}{outcome}", EventReason.STATE_UNUSABLE)
         if chosen and chosen.stored_at != chosen.name:
+            if any(one.name == chosen.name and one not in before for one in self._list_matches(tick)):
+                raise Changed(f"another process has just changed {chosen.path}. {_OWN_FOLDER}")
             self._install(self.files, chosen, chosen.name, tick)
             self.say(f"KeepStep put back its last whole copy of {chosen.path}", EventReason.RESTORING)
-        if self.record.backup and self.record.backup.fingerprint in {torn.fingerprint for torn, _ in choice.torn}:
+        backup = self.record.backup
+        if backup and chosen and chosen.name != backup.name and any(backup.is_part_of(torn) for torn, _ in choice.torn):
             self.replace_backup(None)
         settled = chosen.fingerprint if chosen and not choice.is_doubtful else self.record.settled
         self.save(replace(self.record, settled=settled, has_started=True))
         return choice
+
+    def _clear_away(self, torn: OwnCheckpoint, is_suspect: bool, tick: Tick) -> str:
+        """Move it aside if it is this job's. Return the end of the message."""
+        if not torn.written_ns or torn.fingerprint in self.record.foreign:
+            return ""
+        if self._has_other_writer(torn, tick):
+            return f". It stays, because another process is writing it. {_OWN_FOLDER}"
+        target = self._set_aside(torn.name, "torn")
+        if is_suspect:
+            self.save(replace(self.record, suspect=replace(torn, stored_at=target)))
+        return f". KeepStep moved it to {show_name(target)}"
+
+    def _has_other_writer(self, match: OwnCheckpoint, tick: Tick) -> bool:
+        """Call it while no rank runs. A writer on another machine shows only by its changes, so this may take ``QUIET_S``."""
+        if not is_below(match.name, OUTSIDE):
+            return False
+        deadline = time.monotonic() + QUIET_S - max(0.0, time.time() - match.written_ns / 1e9)
+        while match in self._list_matches(tick):
+            busy = inodes_being_written([int(pid) for pid in os.listdir("/proc") if pid.isdecimal()])
+            if any(path.is_relative_to(show_name(match.name)) for path in busy.values()):
+                break
+            if time.monotonic() >= deadline:
+                return False
+            self.say(f"the ranks wait up to {QUIET_S:g} s, in case another job is still writing {match.path}", EventReason.RESTORING)
+            time.sleep(QUIET_S / 30)
+        return True
+
+    def return_suspect(self, tick: Tick) -> None:
+        """Put the suspect back, unless the script has saved since. Call it while no rank runs."""
+        if (suspect := self.record.suspect) is None:
+            return
+        matches = list(self._list_matches(tick))
+        names = (suspect.name, suspect.stored_at)  # the job can write the record
+        is_valid = all(is_plain_path(name) and name.partition("/")[0] in (*SCRIPT_TOPS, KEPT, OUTSIDE) for name in names)
+        if is_valid and self.files.stat(suspect.stored_at) and all(one.written_ns <= suspect.written_ns for one in matches):
+            if self.files.stat(suspect.name):
+                self._set_aside(suspect.name, "replaced")
+            self.files.move(suspect.stored_at, suspect.name)
+            text = f"KeepStep put {suspect.path} back, because the script made no progress from the checkpoint before it either"
+            self.say(f"{text}. If it fails on both, check restart.resume.args", EventReason.RESTORING)
+        self.save(replace(self.record, suspect=None))
 
     def inherit(self, parent: OwnCheckpoints, tick: Tick) -> OwnCheckpoint | None:
         """Copy the newest whole checkpoint of the job that this one retries, and return it. That job's files stay as they are."""
@@ -177,23 +240,36 @@ class OwnCheckpoints:
         for torn, problem in choice.torn:
             self.say(f"the earlier job's checkpoint {torn.path} is not used, because {problem}", EventReason.STATE_UNUSABLE)
         self._install(parent.files, chosen, name, tick)
+        if choice.fallback:
+            self.back_up(parent.files, choice.fallback, tick)
         self.save(replace(self.record, settled=None if choice.is_doubtful else replace(chosen, name=name).fingerprint))
         return chosen
 
     def _install(self, source: ScriptFiles, checkpoint: OwnCheckpoint, name: str, tick: Tick) -> None:
+        if any(one.name == name and self._has_other_writer(one, tick) for one in self._list_matches(tick)):
+            raise Changed(f"another process is writing {checkpoint.path}. {_OWN_FOLDER}")
         with self.files.creating(name) as temporary:
-            self.copy(source, checkpoint, temporary, tick)
+            self._copy(source, checkpoint, temporary, tick)
             if self.files.stat(name):
                 where = show_name(self._set_aside(name, "replaced"))
                 self.say(f"KeepStep moved {checkpoint.path} to {where}, to make room for a newer or whole one", EventReason.FILES_KEPT)
 
-    def copy(self, source: ScriptFiles, checkpoint: OwnCheckpoint, target: str, tick: Tick) -> None:
+    def back_up(self, source: ScriptFiles, checkpoint: OwnCheckpoint, tick: Tick) -> None:
+        folder = f"{BACKUP}/{uuid.uuid4().hex}"
+        with self.files.creating(folder) as temporary:
+            self._copy(source, checkpoint, f"{temporary}/copy", tick)
+            tick()
+        self.replace_backup(replace(checkpoint, stored_at=f"{folder}/copy"))
+
+    def _copy(self, source: ScriptFiles, checkpoint: OwnCheckpoint, target: str, tick: Tick) -> None:
         """Raises Changed too."""
         for file, (size, written_ns) in checkpoint.files.items():
             info = source.stat(checkpoint.stored_at + file)
             if info is None or (checkpoint.stored_at == checkpoint.name and (info.st_size, info.st_mtime_ns) != (size, written_ns)):
                 raise Changed(f"{checkpoint.path} changed while it was copied")
             self.files.write(target + file, source.read(checkpoint.stored_at + file, info, tick), written_ns)
+        for file, (size, written_ns) in checkpoint.logs.items():
+            self.files.write(target + file, source.read_prefix(checkpoint.stored_at + file, size, tick), written_ns)
 
     def _set_aside(self, name: str, label: str) -> str:
         if is_below(name, OUTSIDE):  # it may be on another disk
@@ -217,84 +293,3 @@ class OwnCheckpoints:
         for folder in self.files.root.child(BACKUP).folders():
             if not (backup and is_below(backup.stored_at, f"{BACKUP}/{folder}")):
                 self.files.remove(f"{BACKUP}/{folder}")
-
-
-def _settles_s(checkpoint: OwnCheckpoint) -> float:
-    return FOLDER_SETTLES_S if checkpoint.is_folder else FILE_SETTLES_S
-
-
-class CheckpointWatch:
-    """Follows the saves of one generation. ``sees_all``: this node sees what the other nodes write."""
-
-    def __init__(self, checkpoints: OwnCheckpoints, choice: Choice, keep_gb: float, sees_all: bool = True) -> None:
-        self.checkpoints, self._keep_gb, self._sees_all = checkpoints, keep_gb, sees_all
-        self.doubtful = choice.checkpoint.fingerprint if choice.checkpoint and choice.is_doubtful else None
-        self._seen: dict[str, OwnCheckpoint] = {}  # the last whole version under each name
-        self._seen_at = 0.0
-        self._gap: str | None = None
-        self._gap_since = 0.0
-
-    def look(self, now: float, writing: Writing, tick: Tick) -> None:
-        """Note whether the newest checkpoint is finished, and back it up if the next save may destroy it. Raises OSError."""
-        own = self.checkpoints
-        with contextlib.suppress(Changed, FileNotFoundError):  # the script is saving
-            found = own.list_all(tick)
-            if not found:
-                return
-            newest = found[0]
-            if newest.stored_at != newest.name:
-                if self._has_gap_lasted("it is missing", now, FOLDER_SETTLES_S):  # the script has probably deleted it on purpose
-                    own.retire_backup(newest)
-                return
-            if newest.fingerprint != self.doubtful:
-                self.doubtful = None
-            earlier = self._seen.get(newest.name)
-            if newest != earlier:
-                if not self._looks_finished(newest, found[1:], now, writing, tick):
-                    return
-                names = {one.name for one in found if one.stored_at == one.name}
-                if len(names) == 1 or (earlier and newest.list_rewritten(earlier)):
-                    self._back_up(newest, tick)
-                self._seen = {name: one for name, one in self._seen.items() if name in names} | {newest.name: newest}
-                self._seen_at = now
-            if self.doubtful is None and now - self._seen_at >= _settles_s(newest):
-                own.save(replace(own.record, settled=newest.fingerprint))
-
-    def _looks_finished(self, newest: OwnCheckpoint, older: Sequence[OwnCheckpoint], now: float, writing: Writing, tick: Tick) -> bool:
-        inodes = {info.st_ino for _, info in self.checkpoints.files.walk(newest.name)}
-        busy = writing()
-        if busy is None or inodes.intersection(busy):
-            return False
-        problem, unverified = self.checkpoints.inspect(newest, tick)
-        gap = find_gap(newest, older, unverified)
-        if problem or (gap and not self._has_gap_lasted(gap, now, _settles_s(newest))):
-            return False
-        self._gap = None
-        return True
-
-    def _has_gap_lasted(self, gap: str, now: float, limit_s: float) -> bool:
-        """If it has, no save is under way: the script simply saves less than before."""
-        if gap != self._gap:  # a slow save has moved on
-            self._gap, self._gap_since = gap, now
-        return now - self._gap_since >= limit_s
-
-    def _back_up(self, newest: OwnCheckpoint, tick: Tick) -> None:
-        own = self.checkpoints
-        if own.record.backup and own.record.backup.fingerprint == newest.fingerprint:
-            return
-        if obstacle := self._find_obstacle(newest):
-            text = f"KeepStep keeps no copy of {own.when}, because {obstacle}. Make sure that a save never replaces your only checkpoint"
-            own.say(text, EventReason.RECORD_INCOMPLETE)
-            return
-        folder = f"{BACKUP}/{uuid.uuid4().hex}"
-        with own.files.creating(folder) as temporary:
-            own.copy(own.files, newest, f"{temporary}/copy", tick)
-            tick()
-        own.replace_backup(replace(newest, stored_at=f"{folder}/copy"))
-
-    def _find_obstacle(self, newest: OwnCheckpoint) -> str | None:
-        if newest.is_folder and not self._sees_all:
-            return "no node sees the whole folder without a shared disk"
-        if newest.bytes > min(self._keep_gb * GB, self.checkpoints.files.measure_spare_bytes()):
-            return f"copies are limited to {describe_limit(self._keep_gb)}"
-        return None

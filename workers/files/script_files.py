@@ -14,14 +14,15 @@ from io import FileIO
 from itertools import count
 from pathlib import Path
 
-from workers.checkpoint.storage import LocalFolder, Untrusted
-from workers.files.tree import Tick, is_below, locate, read_unchanged, walk
+from workers.checkpoint.storage import CHUNK, LocalFolder, Untrusted
+from workers.files.tree import Changed, Tick, is_below, locate, read_unchanged, walk
 
 SCRIPT_TOPS = ("work", "saved")
 KEPT = "kept"  # what restarts have replaced, for the user
 BACKUP = "backup"  # the last whole copy of the script's own checkpoint
 OUTSIDE = "outside"
 UNPACKED = ".unpacked"  # an empty file that is newer than the job's code, and older than all that the job writes
+STARTED = f"{BACKUP}/started"  # the same from the job's first node, if each node unpacks the code itself
 DISK_SHARE = 0.25  # of the free space, so that our copies never fill the disk
 GB = 1 << 30
 
@@ -71,6 +72,15 @@ class ScriptFiles:
         """Raises Changed too."""
         return read_unchanged(*self._split(name), listed, tick)
 
+    def read_prefix(self, name: str, size: int, tick: Tick) -> Iterator[bytes]:
+        """Yield the first ``size`` bytes of a file that may grow. Raises Changed too."""
+        with self.open(name) as file:
+            while file.tell() < size:
+                tick()
+                if not (chunk := file.read(min(size - file.tell(), CHUNK))):
+                    raise Changed(f"{name} shrank while it was copied")
+                yield chunk
+
     def write(self, name: str, chunks: Iterable[bytes], written_ns: int, durable: bool = True) -> None:
         """Write a file with the given time. The name should be a temporary one."""
         folder, base = locate(*self._split(name))
@@ -109,10 +119,10 @@ class ScriptFiles:
         names = (f"{KEPT}/{label}{f'-{number}' if number > 1 else ''}/{name}" for number in count(1))
         return next(one for one in names if self.stat(one) is None)
 
-    def read_start_ns(self) -> int:
-        """Return the time of the file system before which the job wrote nothing here."""
-        info = self.stat(UNPACKED)
-        return info.st_mtime_ns if info else 0
+    def read_start_ns(self, top: str = "work") -> int:
+        """Return the time of the file system before which the job wrote nothing below ``top``."""
+        marks = (UNPACKED, STARTED) if is_below(top, OUTSIDE) else (UNPACKED,)
+        return min((info.st_mtime_ns for info in map(self.stat, marks) if info), default=0)
 
     def measure_spare_bytes(self) -> int:
         return int(shutil.disk_usage(self.home).free * DISK_SHARE)

@@ -201,7 +201,7 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
     if verdict is not None:
         if only_secondary(judged) and now < (until := _cause_known_at(seen, verdict.at)):
             return Decision(group, (), "WaitingForCulprit", until)
-        return restart_after(group, ranks, now, blame_checkpoint(verdict, seen, ranks))
+        return restart_after(group, ranks, now, blame_checkpoint(verdict, seen, ranks, group.failures))
     all_exited = len(ranks) == group.spec.world_size and all(r.exit_code == 0 for r in ranks)
     if (
         started_small(group)

@@ -94,15 +94,15 @@ def read_variable(pid: int, name: str) -> str | None:
     return rest.partition(b"\0")[0].decode(errors="replace") if found else None
 
 
-def inodes_being_written(pids: Sequence[int]) -> set[int]:
-    """Return the inodes of the files that these processes have open for writing."""
-    inodes = set()
+def inodes_being_written(pids: Sequence[int]) -> dict[int, Path]:
+    """Return the inodes of the files that these processes have open for writing, each with its path."""
+    inodes = {}
     for pid in pids:
         with contextlib.suppress(OSError):
             for link in Path(f"/proc/{pid}/fd").iterdir():
                 with contextlib.suppress(OSError):
                     if link.lstat().st_mode & stat.S_IWUSR and stat.S_ISREG((info := link.stat()).st_mode):
-                        inodes.add(info.st_ino)
+                        inodes[info.st_ino] = link.readlink()
     return inodes
 
 

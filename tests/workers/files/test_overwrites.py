@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from orchestrator.jobs.files import JobFiles
-from workers.files.overwrites import QUICK_BYTES, OverwriteGuard, find_named_places
+from workers.files.named_places import find_named_places
+from workers.files.overwrites import QUICK_BYTES, OverwriteGuard
 from workers.files.script_files import GB, UNPACKED, ScriptFiles
 
 
@@ -125,3 +126,16 @@ def test_a_private_file_outside_is_named_but_not_copied(job: Job, tmp_path: Path
     guard.release(tick)
     assert job.kept() == {}
     assert job.said[0].endswith(f"are private: {token}")
+
+
+def test_a_place_is_found_through_a_script_and_its_config(job: Job, tmp_path: Path) -> None:
+    (tmp_path / "runs").mkdir()
+    os.mkfifo(job.work / "pipe")
+    job.write(start="python fit --config=settings <pipe >/dev/null # start", settings=f'out: "{tmp_path}/runs/${{name}}"')
+    assert f"KEEPSTEP_CHECKPOINT_DIR, {tmp_path}/runs. Save in" in job.restart(1, "./start").describe_reach()
+
+
+def test_a_place_with_too_many_files_is_not_promised(job: Job, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("workers.files.overwrites.MAX_SEARCHED_OUTSIDE", 0)
+    (tmp_path / "data").touch()
+    assert "KEEPSTEP_CHECKPOINT_DIR. Save in" in job.restart(1, f"{tmp_path}/data").describe_reach()

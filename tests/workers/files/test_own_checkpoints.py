@@ -15,9 +15,12 @@ from safetensors.numpy import save
 
 from keepstep.client.commands import add_arguments, words
 from orchestrator.core.spec import JobSpec
+from workers.files.checkpoint_watch import FOLDER_SETTLES_S, STALE_S, CheckpointWatch
 from workers.files.formats import is_whole
-from workers.files.own_checkpoints import FOLDER_SETTLES_S, CheckpointWatch, Choice, OwnCheckpoints
+from workers.files.open_files import OpenFileLists
+from workers.files.own_checkpoints import Choice, OwnCheckpoints
 from workers.files.script_files import UNPACKED, ScriptFiles
+from workers.files.tree import Changed
 
 
 def tick() -> None:
@@ -194,6 +197,102 @@ def test_a_slow_save_does_not_replace_the_backup_halfway(tmp_path: Path) -> None
         script.now += int(FOLDER_SETTLES_S) - 1
     assert script.restart() == "last"
     assert [path.read_bytes() for path in (script.work / "last").iterdir()] == [ZIP] * 3
+
+
+def test_the_only_checkpoint_is_never_blamed(tmp_path: Path) -> None:
+    script = Script(tmp_path, "e*")
+    script.save({"e1/model": b"weights"})
+    script.look()
+    (only,) = script.open().list_all(tick)
+    assert script.open().prepare(1, only.fingerprint, tick) == Choice(only)
+
+
+@pytest.mark.parametrize("has_saved", [False, True])
+def test_a_suspect_comes_back_unless_the_one_before_has_helped(tmp_path: Path, has_saved: bool) -> None:
+    script = Script(tmp_path, "last")
+    script.save({"last": b"one"})
+    script.look()
+    script.save({"last": b"two"})
+    own = script.open()
+    script.watch = CheckpointWatch(own, own.prepare(1, None, tick), 1)
+    script.look()
+    own.prepare(2, script.watch.doubtful, tick)
+    assert (script.work / "last").read_bytes() == b"one"
+    if has_saved:
+        script.save({"last": b"three"})
+    script.restart()
+    assert (script.work / "last").read_bytes() == (b"three" if has_saved else b"two")
+
+
+def test_a_retry_can_fall_back_too(tmp_path: Path) -> None:
+    first, retry = Script(tmp_path / "first", "e*"), Script(tmp_path / "retry", "e*")
+    first.save({"e1": b"one", "e2": b"two"})
+    copied = retry.open().inherit(first.open(), tick)
+    assert copied
+    retry.open().prepare(1, copied.fingerprint, tick)
+    assert os.listdir(retry.work) == ["e1"]
+
+
+def test_a_checkpoint_that_another_job_has_open_stays(tmp_path: Path) -> None:
+    script = Script(tmp_path / "home", f"{tmp_path}/e*")
+    script.save({f"{tmp_path}/e1": ZIP})
+    script.look()
+    with (tmp_path / "e2").open("wb"):
+        assert script.restart() == f"{tmp_path}/e1"
+        assert "Give each job its own folder" in script.said[-1]
+        with (tmp_path / "e1").open("wb"), pytest.raises(Changed, match="another process is writing"):
+            script.restart()
+    assert sorted(os.listdir(tmp_path)) == ["e1", "e2", "home"]
+
+
+def test_a_checkpoint_that_another_machine_finishes_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = Script(tmp_path / "home", f"{tmp_path}/e*")
+    (tmp_path / "e1").write_bytes(ZIP[:30])
+    monkeypatch.setattr("time.sleep", lambda _: (tmp_path / "e1").write_bytes(ZIP))
+    script.restart()
+    assert (tmp_path / "e1").read_bytes() == ZIP
+
+
+def test_a_file_that_another_node_has_open_never_replaces_the_backup(tmp_path: Path) -> None:
+    script, other = Script(tmp_path, "last"), OpenFileLists(str(tmp_path), 0)
+    script.watch = CheckpointWatch(script.open(), Choice(), 1, other_nodes=OpenFileLists(str(tmp_path), 0))
+    other.publish(1, ["work/last/shard"])
+    for data, names in ((b"\0whole", []), (b"\0the first half", ["work/last/shard"])):
+        script.save({"last/shard": data})
+        for _ in range(3):
+            script.look()
+            other.publish(1, names)
+            script.now += int(STALE_S)
+    assert [path.read_bytes() for path in tmp_path.glob("backup/*/copy/shard")] == [b"\0whole"]
+    assert "has no current copy of last" in script.said[-1]
+
+
+@pytest.mark.parametrize("busy", [(), ("last/history",)])
+def test_a_log_in_the_folder_neither_stops_nor_repeats_backups(tmp_path: Path, busy: tuple[str, ...]) -> None:
+    script, log = Script(tmp_path, "last"), b""
+    for data in (zipped("older"), ZIP):
+        script.save({"last/model": data})
+        backups = set()
+        for _ in range(3):
+            log += b"loss\n"
+            script.save({"last/history": log})
+            script.look(*busy)
+            backups.update(tmp_path.glob("backup/*/copy"))
+    assert len(backups) == 1
+    script.save({"last/model": ZIP[:30]})
+    assert script.restart() == "last"
+    assert (script.work / "last/model").read_bytes() == ZIP
+    assert (script.work / "last/history").read_bytes() == b"loss\n" * 4
+
+
+def test_text_that_a_save_rewrites_is_not_a_log(tmp_path: Path) -> None:
+    script = Script(tmp_path, "last")
+    script.save({"last/model": ZIP, "last/table": b"1\n"})
+    script.look()
+    for rows in range(1, 4):
+        script.save({"last/model": ZIP, "last/table": b"2\n" * rows})
+        script.look("last/table")
+    assert [path.read_bytes() for path in tmp_path.glob("backup/*/copy/table")] == [b"1\n"]
 
 
 def test_a_checkpoint_over_the_limit_is_reported_before_a_failure(tmp_path: Path) -> None:

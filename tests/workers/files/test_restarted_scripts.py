@@ -117,9 +117,45 @@ def test_a_script_that_fails_on_the_newest_gets_the_one_before(jobs: Jobs) -> No
     assert "step-2 is not used, because the script failed on it" in jobs.events
 
 
-def test_a_script_that_always_fails_is_excused_only_once(jobs: Jobs) -> None:
-    assert jobs.run(GROWING + "1 / 0", FROM_NEWEST) is Outcome.FAILED
-    assert (jobs.group.reason, jobs.group.generation) == ("UserError", 2)
+def test_wrong_arguments_cost_no_checkpoint(jobs: Jobs) -> None:
+    assert jobs.run(GROWING, ResumePolicy("step-*", ("form={newest}",))) is Outcome.FAILED
+    assert (jobs.group.reason, jobs.group.generation) == ("UserError", 3)
+    assert jobs.download("work/step-1") and jobs.download("work/step-2")
+    assert "check restart.resume.args" in jobs.events
+
+
+def test_only_what_is_not_a_rotation_gets_an_event(jobs: Jobs) -> None:
+    script = """
+for name in ("state", "best", f"epoch-{generation}"):
+    Path(name).write_text(f"from {generation}")
+generation or kill()
+os.remove("epoch-0")
+"""
+    assert jobs.run(script, CONTINUE) is Outcome.SUCCEEDED
+    (event,) = (line for line in jobs.events.splitlines() if line.startswith("FilesKept"))
+    assert event.endswith("old ones: kept/before-generation-1/work/best")
+    assert jobs.download("kept/before-generation-1/work/state") == b"from 0"
+
+
+def test_other_nodes_list_their_open_files(jobs: Jobs) -> None:
+    script = """
+if rank:
+    with open("state", "w"), open("other", "w"):
+        while not Path("../writing/0/1").exists():
+            time.sleep(0.02)
+        assert Path("../writing/0/1").read_text() == "work/state"
+"""
+    assert jobs.run(script, CONTINUE, nodes=2) is Outcome.SUCCEEDED
+
+
+@pytest.mark.exhaustive
+def test_a_new_node_keeps_a_file_outside(jobs: Jobs, s3_url: str) -> None:
+    script = f"Path('{jobs.folder}/best').write_text(str(generation))\ngeneration or kill()"
+    url = f"{s3_url}/outside"
+    assert jobs.run(script, None, storage_url=url, max_infrastructure=0) is Outcome.FAILED
+    open_folder(url).remove("outcome.json")
+    assert jobs.run(script, None, storage_url=url, job_id=jobs.spec.job_id, attempt=2, first_generation=1) is Outcome.SUCCEEDED
+    assert jobs.download(f"kept/before-generation-1/outside{jobs.folder}/best") == b"0"
 
 
 @pytest.mark.parametrize("storage", ["disk", pytest.param("s3", marks=pytest.mark.exhaustive)])
@@ -137,16 +173,19 @@ os.mkdir("out"), os.symlink("../scores.csv", "out/scores"), os.symlink("/etc/pas
     assert "the outputs lack out/users" in jobs.events
 
 
-def test_a_job_with_snapshots_gets_no_arguments_and_keeps_its_log(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_with_snapshots_gets_the_arguments_and_keeps_its_files(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_files, "QUICK_S", 60.0)  # for a busy machine
     script = """
 import keepstep
-assert not sys.argv[1:]
+assert sys.argv[1:] == ["--continue"] * generation
+Path("ELSEWHERE/log").write_text(f"from {generation}")
 Path("state").write_text(f"from {generation}")
 run = keepstep.start()
 state = run.restore(state={"w": 1}).state
 run.step(state=state)
 generation or kill()
 """
-    assert jobs.run(script, CONTINUE) is Outcome.SUCCEEDED, jobs.events
+    assert jobs.run(script.replace("ELSEWHERE", str(jobs.folder)), CONTINUE) is Outcome.SUCCEEDED, jobs.events
+    assert jobs.download(f"kept/before-generation-1/outside{jobs.folder}/log") == b"from 0"
+    assert f"only from these places: its working directory, KEEPSTEP_CHECKPOINT_DIR, {jobs.folder}/log" in jobs.events
     assert jobs.download("kept/before-generation-1/work/state") == b"from 0"

@@ -1,0 +1,132 @@
+"""Follows the saves of a running script: notes when one is finished, and backs it up if the next may destroy it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from dataclasses import replace
+
+from keepstep.reasons import EventReason
+from workers.files.checkpoint_rules import OwnCheckpoint, find_gap
+from workers.files.log_finder import LogFinder
+from workers.files.mirror import Writing
+from workers.files.open_files import OpenFileLists
+from workers.files.own_checkpoints import Choice, OwnCheckpoints
+from workers.files.script_files import GB, describe_limit
+from workers.files.tree import Changed, Tick
+
+FILE_SETTLES_S = 1.0  # a script that fails in a save closes the file before it ends
+FOLDER_SETTLES_S = 60.0  # a script may pause between the files of a folder
+OTHER_NODES_S = 1.5  # until they have listed a file that they opened
+STALE_S = 300.0  # of saving without an end, before we warn
+
+
+def _settles_s(checkpoint: OwnCheckpoint) -> float:
+    return FOLDER_SETTLES_S if checkpoint.is_folder else FILE_SETTLES_S
+
+
+class CheckpointWatch:
+    """Follows the saves of one generation. ``sees_all``: this node sees what the other nodes write."""
+
+    def __init__(
+        self, checkpoints: OwnCheckpoints, choice: Choice, keep_gb: float, sees_all: bool = True, other_nodes: OpenFileLists | None = None
+    ) -> None:
+        self.checkpoints, self._keep_gb, self._sees_all = checkpoints, keep_gb, sees_all
+        self.doubtful = choice.checkpoint.fingerprint if choice.checkpoint and choice.is_doubtful else None
+        self._seen: dict[str, OwnCheckpoint] = {}  # the last whole version under each name
+        self._seen_at = 0.0
+        self._gap: str | None = None
+        self._gap_since = 0.0
+        self._other_nodes = other_nodes
+        self._logs = LogFinder(checkpoints.files, checkpoints.record.logs)
+        self._newest: OwnCheckpoint | None = None
+        self._changed_at = 0.0
+        self._saving_since: float | None = None
+
+    def note_progress(self) -> None:
+        """The script has made a step, so its checkpoint was whole."""
+        self.doubtful = None
+        self.checkpoints.save(replace(self.checkpoints.record, suspect=None))
+
+    def look(self, now: float, writing: Writing, tick: Tick) -> None:
+        """Raises the errors of disk and storage."""
+        own = self.checkpoints
+        with contextlib.suppress(Changed, FileNotFoundError):  # the script is saving
+            found = own.list_all(tick)
+            if not found or found[0].fingerprint == self.doubtful:  # it must not replace the backup
+                return
+            newest = found[0]
+            if newest.stored_at != newest.name:
+                if self._has_gap_lasted("it is missing", now, FOLDER_SETTLES_S):  # the script has probably deleted it on purpose
+                    own.retire_backup(newest)
+                return
+            self.doubtful = None
+            is_new = newest != self._seen.get(newest.name)
+            open_files = self._list_open(newest, writing) if is_new else set()
+            if open_files is None:
+                return
+            if newest.is_folder and (logs := self._logs.update(newest, open_files, now)) != own.record.logs:
+                own.save(replace(own.record, logs=logs))
+            elif is_new:
+                self._follow_save(found, bool(open_files), now, tick)
+            elif now - self._seen_at >= _settles_s(newest):
+                own.save(replace(own.record, settled=newest.fingerprint))
+
+    def _list_open(self, newest: OwnCheckpoint, writing: Writing) -> set[str] | None:
+        """Return its files that a rank is writing; None if a rank has died."""
+        inodes = {name: info.st_ino for name, info in self.checkpoints.files.walk(newest.name)}
+        if (busy := writing()) is None:
+            return None
+        names = {name for name, inode in inodes.items() if inode in busy}
+        if self._other_nodes:
+            names |= self._other_nodes.read(set(inodes))
+        return {name.removeprefix(newest.name) for name in names} - newest.logs.keys()
+
+    def _follow_save(self, found: Sequence[OwnCheckpoint], is_open: bool, now: float, tick: Tick) -> None:
+        newest, earlier = found[0], self._seen.get(found[0].name)
+        if newest != self._newest:
+            self._newest, self._changed_at = newest, now
+        if self._saving_since is None:
+            self._saving_since = now
+        names = {one.name for one in found if one.stored_at == one.name}
+        needs_backup = len(names) == 1 or (earlier and newest.list_rewritten(earlier))
+        if needs_backup and now - self._saving_since >= STALE_S:
+            text = f"KeepStep has no current copy of {self.checkpoints.when}, because it has been open or changing for {STALE_S:g} s"
+            self.checkpoints.say(f"{text}. Keep other files out of it, or save under a new name each time", EventReason.RECORD_INCOMPLETE)
+        if is_open or not self._looks_finished(newest, found[1:], now, tick):
+            return
+        if needs_backup:
+            self._back_up(newest, tick)
+        self._seen = {name: one for name, one in self._seen.items() if name in names} | {newest.name: newest}
+        self._seen_at, self._saving_since, self._gap = now, None, None
+
+    def _looks_finished(self, newest: OwnCheckpoint, older: Sequence[OwnCheckpoint], now: float, tick: Tick) -> bool:
+        problem, unverified = self.checkpoints.inspect(newest, tick)
+        if problem or (unverified and self._other_nodes and now - self._changed_at < OTHER_NODES_S):
+            return False
+        gap = find_gap(newest, older, unverified)
+        return gap is None or self._has_gap_lasted(gap, now, _settles_s(newest))
+
+    def _has_gap_lasted(self, gap: str, now: float, limit_s: float) -> bool:
+        """If it has, no save is under way: the script simply saves less than before."""
+        if gap != self._gap:  # a slow save has moved on
+            self._gap, self._gap_since = gap, now
+        return now - self._gap_since >= limit_s
+
+    def _back_up(self, newest: OwnCheckpoint, tick: Tick) -> None:
+        own = self.checkpoints
+        if own.record.backup and own.record.backup.fingerprint == newest.fingerprint:
+            return
+        if obstacle := self._find_obstacle(newest):
+            text = f"KeepStep keeps no copy of {own.when}, because {obstacle}. Make sure that a save never replaces your only checkpoint"
+            own.say(text, EventReason.RECORD_INCOMPLETE)
+            return
+        own.back_up(own.files, newest, tick)
+
+    def _find_obstacle(self, newest: OwnCheckpoint) -> str | None:
+        if newest.is_folder and not self._sees_all:
+            return "no node sees the whole folder without a shared disk"
+        needed = sum(size for size, _ in newest.all_files.values())
+        if needed > min(self._keep_gb * GB, self.checkpoints.files.measure_spare_bytes()):
+            return f"copies are limited to {describe_limit(self._keep_gb)}"
+        return None
