@@ -95,7 +95,7 @@ class EventReason(StrEnum):
     # Failures and recovery
     FAILURE = "Failure"  # what failed, who is to blame, and what happens next
     RECOVERED = "Recovered"  # training reached a new step after a failure
-    RESTORING = "Restoring"  # which state training continues from
+    RESTORING = "Restoring"  # which state training continues from, and which files a restart keeps
     STARTED_OVER = "StartedOver"  # a restart began the training again, or may have. The message says which, and how many steps that cost
     STATE_UNUSABLE = "StateUnusable"  # a snapshot, its copy on another node or a checkpoint is damaged or cannot be read
     FILES_KEPT = "FilesKept"  # a restarted script replaced or deleted files. You can download the old ones

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from keepstep.client.losses import steps_text
-from keepstep.protocol.protection import ProtectionLevel
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.report import Source
 from orchestrator.core.estimates import trains
 from orchestrator.core.model import Job
@@ -39,9 +39,16 @@ def at_risk(job: Job) -> tuple[Loss, Loss] | None:
 
 
 def describe_cost(job: Job) -> str | None:
-    """Return what a failure costs at the job's level of protection, as a sentence without its period."""
+    """Return what a failure costs at the job's level of protection, without the last period."""
     if (report := job.protection.report) is None:
         return None
+    places = "the working directory or KEEPSTEP_CHECKPOINT_DIR"
+    if job.spec.runtime is None or job.spec.runtime.image is None:
+        places += ", or put their folder's absolute path in `env`"
+    return f"{_describe_lost_steps(job, report)}. To get back files that a restart overwrites, save them in {places}"
+
+
+def _describe_lost_steps(job: Job, report: ProtectionReport) -> str:
     if report.level is ProtectionLevel.SNAPSHOTS:
         return "A failure repeats only the steps since the newest snapshot, or since the newest checkpoint if the snapshots are lost"
     if report.level is ProtectionLevel.OWN_CHECKPOINTS:

@@ -111,9 +111,7 @@ class RestartFiles:
                 tick()
                 time.sleep(0.05)
 
-        program, *arguments = self._spec.command
-        command = arguments if program.startswith("/") else (program, *arguments)
-        places = find_named_places(self._files, (*command, *self._ranks.job_variables.values()))
+        places = find_named_places(self._files, (*self._spec.command, *self._ranks.job_variables.values()))
         if self.watch:
             places.update(one.name for one in self.watch.checkpoints.list_all(tick) if is_below(one.name, OUTSIDE))
         self.has_places = bool(places)

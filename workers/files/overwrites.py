@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from pathlib import Path
@@ -51,7 +52,7 @@ class OverwriteGuard:
     ) -> None:
         self._files, self._generation, self._keep_gb, self._say = files, generation, keep_gb, say
         self._top = f"{HELD}/{generation}"
-        self._is_routine = is_routine
+        self._is_routine, self._began_ns = is_routine, time.time_ns()
         self.has_copies = False
         self.places: set[str] = set()  # outside the job's folder, and searched to their end
 
@@ -63,7 +64,9 @@ class OverwriteGuard:
         held = self._list_held()
         chosen = self._select(written, held)
         self.has_copies = bool(chosen or held)
-        missed, copied_bytes = [], 0
+        # Ranks with a snapshot don't wait for a long search.
+        missed = {name for name in chosen if is_below(name, OUTSIDE) and written[name].st_mtime_ns > self._began_ns}
+        copied_bytes = 0
         for name in (name for name in chosen if not _is_same(held.get(name), written[name])):
             copied_bytes += written[name].st_size
             if copied_bytes > QUICK_BYTES:
@@ -71,14 +74,16 @@ class OverwriteGuard:
             try:
                 self._copy(name, written[name], held.get(name), tick)
             except (Changed, PermissionError):
-                missed.append(name)
+                missed.add(name)
         if missed:
             text = f"these files have no copy from before the restart, because they changed first or are private: {show_names(missed)}"
             self._say(text, EventReason.RECORD_INCOMPLETE)
 
     def describe_reach(self) -> str:
         places = ", ".join(filter(None, ("its working directory", "KEEPSTEP_CHECKPOINT_DIR", show_names(self.places))))
-        remedy = f"Save in one of these, or put the absolute path of your folder in `env` (up to {MAX_SEARCHED_OUTSIDE} files, no image)"
+        remedy = "Save in one of these"
+        if self._files.reaches_outside:
+            remedy += f", or put your folder's absolute path in `env`. It may have up to {MAX_SEARCHED_OUTSIDE} files"
         return f"if the restarted script overwrites its files, kept/ gets the old ones only from these places: {places}. {remedy}"
 
     def keep_overwritten(self, tick: Tick, thorough: bool = False) -> None:

@@ -33,7 +33,7 @@ class ScriptFiles:
     def __init__(self, home: Path, reaches_outside: bool = False) -> None:
         self.home = home
         self.root = LocalFolder(home, home)
-        self._reaches_outside = reaches_outside
+        self.reaches_outside = reaches_outside
 
     def resolve(self, path: Path) -> str | None:
         """Return the name of what ``path`` leads to; None if that is out of reach, or ours."""
@@ -42,12 +42,12 @@ class ScriptFiles:
         if real.is_relative_to(home):
             name = str(real.relative_to(home))
             return name if name.partition("/")[0] in SCRIPT_TOPS else None
-        return f"{OUTSIDE}{real}" if self._reaches_outside and not home.is_relative_to(real) else None
+        return f"{OUTSIDE}{real}" if self.reaches_outside and not home.is_relative_to(real) else None
 
     def _split(self, name: str) -> tuple[LocalFolder, str]:
         if not is_below(name, OUTSIDE):
             return self.root, name
-        if not self._reaches_outside:
+        if not self.reaches_outside:
             raise Untrusted(f"{show_name(name)} is outside the job's folder")
         return LocalFolder(Path("/")), name.removeprefix(f"{OUTSIDE}/")
 

@@ -59,6 +59,10 @@ def after_first_launch(gpu: Path, script: str, then: Callable[[Led], Awaitable[N
     asyncio.run(run())
 
 
+def list_warnings(group: Led) -> list[str]:
+    return [text for _, reason, text in group.agents[0].status().notes if reason != "Restoring"]
+
+
 @pytest.mark.slow
 def test_a_restart_waits_for_the_memory_of_ended_ranks_only(gpu: Path) -> None:
     async def restart(group: Led) -> None:
@@ -71,7 +75,7 @@ def test_a_restart_waits_for_the_memory_of_ended_ranks_only(gpu: Path) -> None:
         use(gpu.with_name("0"), 80)  # another job's GPU
         use(gpu, 23, os.getpid(), 20)  # a program that still runs
         await launch
-        assert (agent.status().generation, agent.status().notes) == (1, ())
+        assert (agent.status().generation, list_warnings(group)) == (1, [])
 
     after_first_launch(gpu, NO_STEP, restart)
 
@@ -84,7 +88,7 @@ def test_the_node_is_blamed_if_the_job_cannot_train_beside_what_is_left(gpu: Pat
         (agent,) = group.agents
         use(gpu, 73, ENDED, 70)
         await group.launch()
-        ((_, _, note),) = agent.status().notes
+        (note,) = list_warnings(group)
         assert f"GPU 1 still holds 70.0 GB (process {ENDED})" in note
         await group.launch()
         status = agent.status()
@@ -104,7 +108,7 @@ def test_a_job_that_trains_beside_what_is_left_waits_only_once(gpu: Path, monkey
         await group.launch()
         await group.until(lambda: group.steps() > 0, look=False)
         await group.launch()
-        assert (agent.status().generation, len(agent.status().notes)) == (2, 1)
+        assert (agent.status().generation, len(list_warnings(group))) == (2, 1)
 
     after_first_launch(gpu, STEPS, restart)
 

@@ -139,3 +139,11 @@ def test_a_place_with_too_many_files_is_not_promised(job: Job, tmp_path: Path, m
     monkeypatch.setattr("workers.files.overwrites.MAX_SEARCHED_OUTSIDE", 0)
     (tmp_path / "data").touch()
     assert "KEEPSTEP_CHECKPOINT_DIR. Save in" in job.restart(1, f"{tmp_path}/data").describe_reach()
+
+
+def test_a_file_outside_that_changes_before_it_is_found_is_reported(job: Job, tmp_path: Path) -> None:
+    guard, log = job.guard(1), tmp_path / "log"
+    log.write_text("new")
+    os.utime(log, (later := log.stat().st_mtime + 1, later))
+    guard.hold([f"outside{log}"], tick)
+    assert job.said[0].endswith(f"changed first or are private: {log}")

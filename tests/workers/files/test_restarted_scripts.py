@@ -120,7 +120,7 @@ def test_a_script_that_fails_on_the_newest_gets_the_one_before(jobs: Jobs) -> No
 def test_wrong_arguments_cost_no_checkpoint(jobs: Jobs) -> None:
     assert jobs.run(GROWING, ResumePolicy("step-*", ("form={newest}",))) is Outcome.FAILED
     assert (jobs.group.reason, jobs.group.generation) == ("UserError", 3)
-    assert jobs.download("work/step-1") and jobs.download("work/step-2")
+    assert sorted(path.name for path in jobs.folder.glob("job/work/step-*")) == ["step-1", "step-2"]
     assert "check restart.resume.args" in jobs.events
 
 
