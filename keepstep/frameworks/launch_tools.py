@@ -84,6 +84,18 @@ def _check_size(launch: Launch) -> None:
         launch.check(config.full_world_size // per_node, per_node, gpus)
 
 
+def _match_ranks(parse: Callable[[], Launch | None]) -> Launch | None:
+    """Return the launch if it asks for the job's ranks, or None if the tool may run as it is. Raises NestedLauncher."""
+    try:
+        launch = parse()
+        assert launch is not None
+        _check_size(launch)
+    except BadCommand as problem:  # the tool must not run in here, or its errors would name this as their cause
+        _require_single_rank(problem)
+        return None
+    return launch
+
+
 def _require_single_rank(problem: BadCommand) -> None:
     config = read_environment()
     if config.place.local_world_size > 1:
@@ -92,10 +104,8 @@ def _require_single_rank(problem: BadCommand) -> None:
 
 def _launch_agent(api: Any, original: Callable[..., Any], config: Any, entrypoint: Any, args: list[Any], **options: Any) -> Any:
     nodes = config.max_nodes if config.min_nodes == config.max_nodes else f"{config.min_nodes}:{config.max_nodes}"
-    try:
-        _check_size(Launch("torchrun", [], {"nnodes": str(nodes), "nproc_per_node": str(config.nproc_per_node)}, []))
-    except BadCommand as problem:
-        _require_single_rank(problem)
+    asked = Launch("torchrun", [], {"nnodes": str(nodes), "nproc_per_node": str(config.nproc_per_node)}, [])
+    if _match_ranks(lambda: asked) is None:
         return _launch_all(api, config, partial(original, config, entrypoint, args, **options))
     rank = read_environment().place.rank
     if callable(entrypoint):
@@ -137,12 +147,8 @@ def _launch_one_process(launch: Any, original: Callable[[Any], None], args: Any)
 
 
 def _launch_deepspeed(original: Callable[[Any], None], args: list[str] | None = None) -> None:
-    try:
-        launch = parse_launch("pytorch", ["deepspeed", *(sys.argv[1:] if args is None else args)])
-        assert launch is not None
-        _check_size(launch)
-    except BadCommand as problem:
-        _require_single_rank(problem)
+    launch = _match_ranks(partial(parse_launch, "pytorch", ["deepspeed", *(sys.argv[1:] if args is None else args)]))
+    if launch is None:
         original(args)
         return
     program, *arguments = launch.command("${local_rank}")

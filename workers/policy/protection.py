@@ -17,7 +17,9 @@ SNAPSHOTS = ProtectionReport(ProtectionLevel.SNAPSHOTS, "KeepStep saves and rest
 DECLARED = ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "`restart.resume` names the script's own checkpoints", ADD_CALLS)
 PROVEN = ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The script has loaded its own checkpoint after a restart", ADD_CALLS)
 UNSEEN = ProtectionReport(
-    ProtectionLevel.NONE, "So far, KeepStep has seen no trainer that it knows, no `run.restore` and no update of an optimizer", ADD_RESUME
+    ProtectionLevel.NONE,
+    "So far, KeepStep has seen no trainer that it knows, no `run.restore` and no update of an optimizer",
+    f"If the script is still loading, wait for its first step. {ADD_RESUME}",
 )
 
 

@@ -176,7 +176,7 @@ def _advise(read: JobFile) -> None:
     if find_tool(command) and base_of(spec.get("framework", "plain")) != "pytorch":
         show.remark("command: starts its own ranks. With `framework: pytorch`, KeepStep takes their number from it and restarts faster")
     if read.skips_folder:
-        show.remark("the job gets no files, because its command names none in its folder. To upload that, add `working_dir: .`")
+        show.remark("the job gets no files, because its command names no script in its folder. To upload that, add `working_dir: .`")
     if len(command) == 1 and len(words := command[0].split()) > 1:
         import yaml
 

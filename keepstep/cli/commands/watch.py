@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -15,6 +15,9 @@ from keepstep.cli.commands.options import AsJson, JobRef, Rank, StateDir, connec
 from keepstep.cli.terminal import Log
 from keepstep.reasons import mark_source
 from keepstep.units import format_duration
+
+if TYPE_CHECKING:
+    from keepstep.client.answers import Incident
 
 LINE_TIME = re.compile(r"^\d\S+Z", re.MULTILINE)
 
@@ -107,7 +110,7 @@ def incidents(job: JobRef, stacks: Stacks = False, as_json: AsJson = False, stat
         ["AT", "CAUSE", "CLASS", "RANK", "ACTION", "LOST", "FROM", "TOOK", "MESSAGE"],
         [
             [show.when(i["at"]), i["cause"], i["class"], i["blamed_rank"], i["action"], "unknown" if i["warnings"] else i["lost_steps"],
-             i["restored_from"], format_duration(i["recovery_seconds"]), mark_source(i["message"])]
+             _name_source(i), format_duration(i["recovery_seconds"]), mark_source(i["message"])]
             for i in items
         ],
         ("RANK", "LOST", "TOOK", "ACTION", "FROM", "MESSAGE", "CLASS"),
@@ -157,3 +160,8 @@ def ranks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> N
                 for r in items
             ],
         )  # fmt: skip
+
+
+def _name_source(incident: Incident) -> str:
+    has_resumed_itself = incident["restored_from"] == "none" and incident["resumed_step"]
+    return "script" if has_resumed_itself else str(incident["restored_from"])

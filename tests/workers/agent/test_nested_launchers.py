@@ -110,6 +110,15 @@ def test_a_tool_in_a_shell_script_goes_on_after_a_kill(tmp_path: Path, tool: str
     assert ("Set resources.processes_per_node to 2" in logs) == (len(expected) > ranks)
 
 
+@pytest.mark.exhaustive
+def test_the_error_of_a_tool_that_runs_as_it_is_has_no_cause_of_ours(tmp_path: Path) -> None:
+    command = "touch results; torchrun --standalone --nproc_per_node 2 train.py"
+    _, classes, logs = run_job(tmp_path, "raise ValueError('no data')", command=("bash", "-c", command), processes_per_node=1)
+    assert classes == [FailureClass.USER]
+    assert "ChildFailedError" in logs
+    assert "BadCommand" not in logs
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "strategy", "ranks", "expected"),
