@@ -6,7 +6,7 @@ import contextlib
 import os
 import re
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import blake2b
 from itertools import takewhile
 from numbers import Number
@@ -14,6 +14,7 @@ from pathlib import Path, PurePath
 from types import FrameType
 from typing import Any
 
+from keepstep.frameworks.site.sitecustomize import FOLDER_VARIABLE
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE
 from keepstep.rank.loops import surroundings
 from keepstep.rank.user_code import locals_of, user_frames
@@ -28,11 +29,14 @@ _DEPTH, _ITEMS = 3, 32  # of a loop's value, which may be a dataset
 
 @dataclass(frozen=True)
 class Caller:
-    """``label`` is for messages, such as "train.py:31, fold=2". ``loops`` has the (file, line) of each loop over stages."""
+    """``label`` is for messages, such as "train.py:31, fold=2". ``loops`` has the (file, line) of each loop over stages.
+
+    ``aliases`` maps the hashes that release 0.2 may have saved for this stage to those in ``key``."""
 
     key: StageKey
     label: str
     loops: frozenset[tuple[str, int]]
+    aliases: dict[str, str] = field(default_factory=dict)
 
 
 def find_caller() -> Caller:
@@ -63,11 +67,26 @@ def find_caller() -> Caller:
         shell=shell,
         sources=" ".join(sources),
     )
+    aliases = {}
+    for former in _list_without_hooks(variables):
+        aliases[_hash(stable_words([*former, *argv]))] = key.command
+        aliases[_hash([former, argv, lines])] = key.details
     return Caller(
         key,
         ", ".join([*lines[-1:], *(value for value in values[:4] if len(value) <= 60)]) or os.path.basename(sys.argv[0]),
         frozenset(loops),
+        aliases,
     )
+
+
+def _list_without_hooks(variables: list[str]) -> list[list[str]]:
+    """Return what the variables could be if our hooks were not on PYTHONPATH, as for `plain` and `tensorflow` in release 0.2."""
+    folder = os.environ.get(FOLDER_VARIABLE)
+    if not folder:
+        return []
+    emptied = [entry.replace(folder, "") for entry in variables]  # `src:$PYTHONPATH` leaves its colon if there is no other path
+    removed = [entry.replace(f"{folder}:", "").replace(f":{folder}", "") for entry in variables]
+    return [emptied, removed]
 
 
 def _values(frame: FrameType, names: list[str]) -> list[str]:

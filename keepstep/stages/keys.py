@@ -7,8 +7,8 @@ the place that calls ``run.restore``, and the values of the loops around that pl
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 
 # Options and variables that a shell script fills in differently after a restart. They say where a stage runs, not what it trains.
 _CHANGING_NAME = re.compile(
@@ -46,6 +46,11 @@ def stable_words(words: Sequence[str]) -> list[str]:
             kept.append(_TIME_OR_ID.sub("#", word))
         is_value = False
     return kept
+
+
+def resolve_aliases(saved: StageKey, aliases: Mapping[str, str]) -> StageKey:
+    """Return a saved key with today's hashes in place of those of an earlier release."""
+    return replace(saved, command=aliases.get(saved.command, saved.command), details=aliases.get(saved.details, saved.details))
 
 
 def find_stage(key: StageKey, saved: Sequence[StageKey], used: Collection[int]) -> int | None:

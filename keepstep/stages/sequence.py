@@ -19,7 +19,7 @@ from keepstep.snapshot.reader import Restored
 from keepstep.snapshot.tree import StateError, StateUnavailable
 from keepstep.stages.caller import NAME_VARIABLE, Caller, find_caller
 from keepstep.stages.handover import Handover, Outcome, has_finished, hold, note_finished, read_handover, release
-from keepstep.stages.keys import StageKey, find_stage, guess_stage
+from keepstep.stages.keys import StageKey, find_stage, guess_stage, resolve_aliases
 from keepstep.stages.saved import SOURCE_FOLDERS, SavedStage, pack, unpack
 
 PENDING_POLL_S = 0.002
@@ -98,9 +98,10 @@ class Stages:
                 return begin.step
             self._remember(unpack(state.step, state.shared, own)[0])
         assert handover.restored is not None
-        key = find_caller().key  # the script asks in another place than it restores, and maybe outside its loops
+        caller = find_caller()
+        key = caller.key  # the script asks in another place than it restores, and maybe outside its loops
         saved = [StageKey(*fields) for fields, _ in handover.restored]
-        index, _ = self._find(key, [replace(each, place=key.place, loops=key.loops and each.loops) for each in saved], saved)
+        index, _ = self._find(caller, [replace(each, place=key.place, loops=key.loops and each.loops) for each in saved], saved)
         return 0 if index is None else handover.restored[index][1]
 
     def read_unfinished(self) -> list[SavedStage]:
@@ -134,7 +135,7 @@ class Stages:
         self.caller, handover = find_caller(), self._handover
         stages, last = self._read(elastic)
         keys = [stage.key for stage in stages]
-        index, is_guess = self._find(self.caller.key, keys, keys)
+        index, is_guess = self._find(self.caller, keys, keys)
         saved = None if index is None else stages[index].loaded(parts=False)
         self._current, self._saved_last = len(stages) if index is None else index, index in (None, last)
         generators = [name for name, part in parts.items() if is_generator(part)]
@@ -184,11 +185,12 @@ class Stages:
         handover.step, self._all, self._saved_last = job_steps, [], True
         self._write(Outcome.STOPPED if stopped else Outcome.FINISHED)
 
-    def _find(self, key: StageKey, keys: list[StageKey], saved: list[StageKey]) -> tuple[int | None, bool]:
-        """Return (the index that ``key`` continues or None, whether that is a guess). ``keys`` stand for ``saved`` in the comparison."""
-        if (index := find_stage(key, keys, self._handover.used)) is not None:
+    def _find(self, caller: Caller, keys: list[StageKey], saved: list[StageKey]) -> tuple[int | None, bool]:
+        """Return (the index that ``caller`` continues or None, whether that is a guess). ``keys`` stand for ``saved`` in comparisons."""
+        keys = [resolve_aliases(key, caller.aliases) for key in keys]
+        if (index := find_stage(caller.key, keys, self._handover.used)) is not None:
             return index, False
-        index = guess_stage(key, keys, self._handover.used)
+        index = guess_stage(caller.key, keys, self._handover.used)
         return (index, True) if index == len(keys) - 1 and not self._has_finished(saved[-1]) else (None, False)
 
     def _find_own(self, state: Restored) -> Any:

@@ -205,11 +205,11 @@ class JobSpec(Section):
 
     @field_validator("env")
     @classmethod
-    def _env_can_be_set(cls, value: dict[str, str]) -> dict[str, str]:
+    def _env_can_be_set(cls, value: dict[str, str], info: ValidationInfo) -> dict[str, str]:
         if any("\0" in text for text in value.values()):
             raise refuse("values must not contain NUL (\\u0000)")
         size = sum(len(name) + len(text.encode()) + 2 for name, text in value.items())
-        if size > MAX_TEXT_BYTES:
+        if size > MAX_TEXT_BYTES and info.context != STORED:  # the upgrade from 0.2 doubles each dollar sign
             raise refuse(f"has {size} bytes; at most {MAX_TEXT_BYTES} are possible, put long text into a file")
         return value
 
