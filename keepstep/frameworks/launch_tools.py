@@ -23,7 +23,7 @@ from keepstep.launcher.translation import BadCommand, Launch, parse_launch
 from keepstep.patches.launch_tools import ACCELERATE_LAUNCH, DEEPSPEED_LAUNCH, OWN_STORE, TORCHRUN
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE, TORCHRUN_VARIABLE, read_environment
 from keepstep.rank.claim import refuse_launcher
-from keepstep.rank.nested_launch import kill_rank, run_rank_process
+from keepstep.rank.nested_launch import exclusive_launch, kill_rank, run_rank_process
 
 _USES_OUR_STORE = "TORCHELASTIC_USE_AGENT_STORE"
 _SAME_FAILURE_S = 5  # torchrun itself sends SIGKILL 30 s after the first failure
@@ -110,7 +110,8 @@ def _launch_agent(api: Any, original: Callable[..., Any], config: Any, entrypoin
     rank = read_environment().place.rank
     if callable(entrypoint):
         os.environ.update(_launch_variables())
-        return {rank: entrypoint(*args)}
+        with exclusive_launch():
+            return {rank: entrypoint(*args)}
     run_rank_process([entrypoint, *map(str, args)], _launch_variables())
     return {rank: None}
 

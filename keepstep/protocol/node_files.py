@@ -118,6 +118,9 @@ class NodeFiles:
     def launch(self, rank: int) -> Path:
         return self.shm / f"launch-{rank}.json"
 
+    def launch_lock(self, rank: int, generation: int, outer_launch: str) -> Path:
+        return self.shm / f"launch-{rank}-{generation}-{outer_launch}.lock"
+
     def stages(self, rank: int) -> Path:
         return self.shm / f"stages-{rank}.json"
 

@@ -13,7 +13,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 
 from keepstep.launcher.process_tree import os_state
@@ -30,6 +30,10 @@ _OTHER_ARGUMENTS = (
     "The ranks of a node gave their launch tools different commands, but all run that of the first rank. "
     "If each should do other work, start it with python instead, or set resources.processes_per_node to 1"
 )
+_SECOND_TOOL = (
+    "the command runs two launch tools at the same time, but each one needs all ranks of the job. "
+    "Run them one after the other, or as separate jobs"
+)
 _EACH_RANK = (
     "keepstep: Each rank runs the job's whole command, and its launch tool starts only that rank's process. "
     'To run another line once per node, write: if [ "$LOCAL_RANK" = 0 ]; then ...; fi'
@@ -45,6 +49,28 @@ class _Arrival:
     command: list[str]
 
 
+@contextlib.contextmanager
+def exclusive_launch() -> Iterator[None]:
+    """Raise NestedLauncher if another tool runs beside this one. Ranks match their launches by order, and those two would have none."""
+    import fcntl  # Windows lacks it, and only jobs get here
+
+    config = read_environment()
+    if config.place.world_size == 1:
+        yield
+        return
+    outer_launch = os.environ.get(LAUNCH_VARIABLE, "none")  # a launched process may run a tool itself
+    with open(_files(config).launch_lock(config.place.rank, config.place.generation, outer_launch), "a") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            refuse_launcher(config, _SECOND_TOOL)
+        try:
+            yield
+        finally:
+            fcntl.flock(lock, fcntl.LOCK_UN)  # a fork may still have the file open
+
+
+@exclusive_launch()
 def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
     """Run the command, with torchrun's macro ``${local_rank}`` filled in. Raises SystemExit if it fails, and NestedLauncher."""
     config = read_environment()

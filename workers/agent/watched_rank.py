@@ -12,6 +12,7 @@ from keepstep.protocol.node_files import NodeFiles, read_rank_json
 from keepstep.protocol.protection import FirstUpdate, ProtectionReport
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage, StatusView
+from keepstep.rank.claim import NestedLauncher
 from keepstep.rank.errors import read_error
 from workers.agent.rank_reports import Window, find_updates, from_board, with_counted
 from workers.contract.agent_messages import LaunchOrder
@@ -106,6 +107,8 @@ class WatchedRank:
     def record_exit(self, at: float, code: int, tail: str, evidence: Evidence) -> None:
         """Complete the report. ``code`` is negative for a signal; ``tail`` is the rank's last output."""
         self.read_board()
+        if code == 0 and self.report.error is not None and self.report.error.type == NestedLauncher.__name__:
+            code = 1  # a training was refused, and a shell's `wait` hides that
         self.report = replace(
             self.report,
             state=RankState.EXITED,

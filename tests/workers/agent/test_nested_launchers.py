@@ -73,6 +73,11 @@ with socket.create_server(("127.0.0.1", 0)) as free:
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(free.getsockname()[1]))
 torch.multiprocessing.start_processes(train, nprocs=2, start_method="fork")
 """
+LAUNCHES = """
+import os, sys
+from keepstep.rank.nested_launch import run_rank_process
+run_rank_process(sys.argv[1:], os.environ)
+"""
 exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
 
 
@@ -142,10 +147,11 @@ def test_the_processes_of_a_script_meet(tmp_path: Path, command: str, strategy: 
     [
         (FORKS.replace("VARIABLES", ""), "python case.py", 1, "the second process for rank 0"),
         (FORKS.replace("VARIABLES", "WORLD_SIZE='2'"), "python case.py", 1, "the second process for rank 0"),
+        (LAUNCHES, "python case.py sleep 600 & python case.py sleep 601 & wait", 2, "two launch tools at the same time"),
         exhaustive("", "torchrun --nproc-per-node 3 case.py || true", 2, "3 per node, but resources.processes_per_node is 2"),
         exhaustive("", "[ $RANK = 1 ] || torchrun --nproc-per-node 2 case.py", 2, "Run the tool in every rank"),
     ],
-    ids=["twins", "only one would restore", "another size", "in one rank only"],
+    ids=["twins", "only one would restore", "two tools", "another size", "in one rank only"],
 )
 def test_what_cannot_run_is_an_error_of_the_user(tmp_path: Path, script: str, command: str, ranks: int, message: str) -> None:
     async def case() -> RankReport:
@@ -156,6 +162,30 @@ def test_what_cannot_run_is_an_error_of_the_user(tmp_path: Path, script: str, co
     assert verdict is not None
     assert verdict.kind is FailureClass.USER
     assert message in verdict.evidence
+
+
+# Each process ends only if the other launch has begun or failed, and the shell hides that failure.
+AT_ONCE = """
+launch() { TOOL sh -c "touch $1; until [ -e $2 ]; do sleep 0.05; done"; touch $1 $2; }
+touch results; cd "$(mktemp -d)"
+launch a b & launch b a & wait
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("tool", "ranks"), [("python ~-/train.py", 1), ("python ~-/train.py", 2), exhaustive("torchrun --nproc-per-node 2 --no-python", 2)]
+)
+def test_only_a_single_rank_may_run_two_tools_at_once(tmp_path: Path, tool: str, ranks: int) -> None:
+    _, classes, logs = run_job(tmp_path, LAUNCHES, command=("bash", "-c", AT_ONCE.replace("TOOL", tool)), processes_per_node=ranks)
+    assert set(classes) == ({FailureClass.USER} if ranks > 1 else set()), logs
+
+
+@pytest.mark.slow
+def test_a_tool_may_run_after_another_and_inside_it(tmp_path: Path) -> None:
+    command = ("bash", "-ec", "python train.py true; python train.py python train.py echo done >> results")
+    results, classes, logs = run_job(tmp_path, LAUNCHES, command=command, processes_per_node=2)
+    assert (results, classes) == (["done"] * 2, []), logs
 
 
 TRAINS = """
