@@ -102,7 +102,7 @@ BASES = {
             "keepstep.frameworks.launch_tools",
             "keepstep.run",
         ),
-        after_fork="keepstep.frameworks.pytorch.adapter:after_fork",
+        after_fork="torch:init_num_threads",
         rendezvous_store=True,
         read_at_import={"torch": ("TORCH", "PYTORCH_", "ATEN_")},
         read_later=("TORCH_HOME", "PYTORCH_NVML_BASED_CUDA_CHECK"),

@@ -318,6 +318,8 @@ def preload(framework: str) -> str | None:
         try:
             importlib.import_module(name)
         except Exception as error:  # a missing library raises OSError, a broken build RuntimeError
+            if row.module in sys.modules:  # in a version that we don't support; only a script that needs our adapter will miss it
+                return None
             package = "it" if row.extra is None else f"keepstep[{row.extra}]"
             return (
                 f"cannot import {name} for framework {framework}: {error}; install {package} on this node, or add it to the job's `runtime`"
@@ -391,8 +393,7 @@ def _warm_up(launcher: Launcher, config: LauncherConfig, config_file: Path, care
 
 def _prepare(config: LauncherConfig, careful: bool) -> Ready:
     """Load all that the ranks can share. Raises UnsafeImport, unless ``careful``."""
-    problem = preload(config.framework)
-    if problem and FRAMEWORKS[config.framework].module not in sys.modules:  # else only a script that needs our adapter will miss it
+    if problem := preload(config.framework):
         return Ready(problem)
     if problem := apply_launch(config):
         return Ready(problem, bad_command=True)

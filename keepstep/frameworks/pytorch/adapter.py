@@ -351,8 +351,3 @@ def load(part: Any, state: Any, places: Places | None = None, device: torch.devi
     if isinstance(part, DataLoader):
         begin_restored_epoch(part, loaded(state))
     return restored
-
-
-def after_fork() -> None:
-    """Repeat what ``import torch`` does once: choose the number of threads."""
-    torch.init_num_threads()

@@ -142,6 +142,14 @@ def test_a_broken_one_makes_the_start_cold(
     wait_for("it ends", lambda: warm.process() is None)
 
 
+@pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
+def test_a_version_that_the_adapter_cannot_load_starts_warm(tmp_path: Path, warm: WarmLauncher, package: Path) -> None:
+    package.with_name("torch.py").write_text("import os, random as default_generator\nimporter = os.getpid()\ndef init_num_threads(): pass")
+    importer, events = run(tmp_path, warm, "import torch; print(torch.importer)", framework="pytorch")
+    assert "warm launcher" not in events
+    assert importer == warm.process().pid
+
+
 def test_it_ends_with_its_last_node(tmp_path: Path, warm: WarmLauncher) -> None:
     run(tmp_path, warm)
     (raylet,) = (warm.home / RAYLETS).iterdir()
