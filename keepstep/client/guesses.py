@@ -39,26 +39,34 @@ def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]
 
 def framework_of(command: Sequence[str], folder: Path) -> str:
     """Return the only framework that the script imports, directly or through modules in ``folder``. Else return "plain"."""
+    found = _find_frameworks(command, folder, with_optional=True)
+    if len(found) > 1:  # a library of models may have readers for the files of other frameworks
+        found &= _find_frameworks(command, folder, with_optional=False)
+    return found.pop() if len(found) == 1 else "plain"
+
+
+def _find_frameworks(command: Sequence[str], folder: Path, with_optional: bool) -> set[str]:
     program = find_python_program(command)
     if program is not None and program.kind == "code":
-        imported = _imported([], folder, program.argv[0])
+        imported = _imported([], folder, with_optional, program.argv[0])
     elif program is not None and program.kind == "module":
-        imported = _imported([], folder, f"import {program.argv[0]}.__main__")
+        imported = _imported([], folder, with_optional, f"import {program.argv[0]}.__main__")
     else:
-        imported = _imported([folder / word for word in command if word.endswith(".py")][:1], folder)
+        imported = _imported([folder / word for word in command if word.endswith(".py")][:1], folder, with_optional)
     modules = {name.partition(".")[0] for name in imported}
-    for table in (OWN_MODULES, LIBRARIES):
-        if found := {table[module] for module in modules & table.keys()}:
-            return found.pop() if len(found) == 1 else "plain"
-    return "plain"
+    table = OWN_MODULES if modules & OWN_MODULES.keys() else LIBRARIES
+    return {table[module] for module in modules & table.keys()}
 
 
-def _imported(scripts: list[Path], folder: Path, code: str = "") -> set[str]:
-    """Return the dotted names that ``scripts`` and ``code`` import, and those that their local modules import."""
+def _imported(scripts: list[Path], folder: Path, with_optional: bool, code: str = "") -> set[str]:
+    """Return the dotted names that ``scripts`` and ``code`` import, and those that their local modules import.
+
+    ``with_optional``: also what those modules import inside a block, such as a function or a ``try``."""
     roots, found = [folder, *(script.parent for script in scripts)], set[str]()
     seen, sources = set(scripts), [(folder, code.encode()), *((file.parent, file.read_bytes()) for file in scripts if file.is_file())]
-    for here, source in sources:  # the list grows while we walk it
-        for level, parts in _imports(source):
+    own_sources = len(sources)
+    for index, (here, source) in enumerate(sources):  # the list grows while we walk it
+        for level, parts in _imports(source, in_blocks=with_optional or index < own_sources):
             found.update(() if level else [".".join(parts)])
             for root in [here.joinpath(*[".."] * (level - 1))] if level else roots:
                 stems = [root.joinpath(*parts[: depth + 1]).resolve() for depth in range(len(parts))]
@@ -68,13 +76,13 @@ def _imported(scripts: list[Path], folder: Path, code: str = "") -> set[str]:
     return found
 
 
-def _imports(source: bytes) -> Iterator[tuple[int, list[str]]]:
+def _imports(source: bytes, in_blocks: bool) -> Iterator[tuple[int, list[str]]]:
     """Yield the number of leading dots and the parts of each imported name."""
     try:
         tree = ast.parse(source)
     except (SyntaxError, ValueError):  # the job reports that, or has a newer Python
         return
-    for node in ast.walk(tree):
+    for node in ast.walk(tree) if in_blocks else tree.body:
         if isinstance(node, ast.Import):
             yield from ((0, alias.name.split(".")) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):

@@ -100,6 +100,10 @@ def test_run_uploads_the_folder_and_says_what_it_chose(server: Running, tmp_path
         ("python -m lab", "lab", "jax"),
         (".venv/bin/python3.12 -m lab", "lab", "jax"),
         ("python -c 'import keras'", "python", "tensorflow"),
+        ("python -c 'import torch, lab.readers'", "python", "pytorch"),
+        ("python -c 'import torch, lab.model'", "python", "plain"),
+        ("python -c 'import torch\nif 1: import jax'", "python", "plain"),
+        ("python -c 'import lab.readers'", "python", "jax"),
         ("bash go.sh", "go", "plain"),
         ("python missing.py", "missing", "plain"),
     ],
@@ -109,6 +113,7 @@ def test_name_and_framework_follow_the_script(tmp_path: Path, command: str, name
     (tmp_path / "tune.py").write_text("from transformers import Trainer  # import jax")
     (tmp_path / "main.py").write_text("import transformers\nfrom lab import model")
     (tmp_path / "lab" / "__main__.py").write_text("from . import model")
+    (tmp_path / "lab" / "readers.py").write_text("def read(): from . import model")
     (tmp_path / "lab" / "model.py").write_text("import main, jax.numpy")
     assert (derive_name(words(command)), guesses.framework_of(words(command), tmp_path)) == (name, framework)
 
