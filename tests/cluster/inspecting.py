@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import subprocess
 import sys
@@ -32,9 +33,10 @@ def listening(server: Server) -> Iterator[tuple[str, int, psutil.Process]]:
     own = {server.process.pid, *(child.pid for child in psutil.Process(server.process.pid).children(recursive=True))}
     for connection in psutil.net_connections("inet"):
         if connection.status == psutil.CONN_LISTEN and connection.pid is not None:
-            process = psutil.Process(connection.pid)
-            if connection.pid in own or cluster in (f"{name}={value}" for name, value in process.environ().items()):
-                yield connection.laddr.ip, connection.laddr.port, process
+            with contextlib.suppress(psutil.NoSuchProcess):  # its port has closed with it
+                process = psutil.Process(connection.pid)
+                if connection.pid in own or cluster in (f"{name}={value}" for name, value in process.environ().items()):
+                    yield connection.laddr.ip, connection.laddr.port, process
 
 
 def raylet_of(pid: int) -> int:

@@ -7,6 +7,8 @@ import signal
 
 import pytest
 
+from keepstep.launcher.process_tree import os_state
+from keepstep.snapshot.slots import pinned_steps
 from workers.system.processes import SHARED
 
 from .conftest import Server, wait_for
@@ -22,7 +24,10 @@ def test_a_damaged_checkpoint_is_found_and_the_one_before_taken(server: Server) 
     pids = [job.pid(0), job.pid(1)]
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
-    wait_for("nothing is being saved", lambda: job.get()["checkpoint_progress"] is None)
+    wait_for("the ranks have stopped", lambda: all(os_state(pid) == "T" for pid in pids))
+    (shm,) = {slot.parent for slot in SHARED.glob(f"*/{job.id}.*/snap-*")}
+    # A step that both ranks have pinned becomes a checkpoint without them, and stays pinned until then.
+    wait_for("no checkpoint can follow", lambda: None in pinned_steps(shm, (0, 1)).values())
     answer = server.post(f"/jobs/{job.id}/drills", {"fault": "corrupt_checkpoint"})
     assert answer.status_code == 200, answer.text
     assert "was changed" in answer.json()["message"]

@@ -10,12 +10,13 @@ from contextlib import contextmanager
 
 import grpc
 import httpx
+import psutil
 import pytest
 from torch.distributed import TCPStore
 
 from keepstep.launcher.store_gate import STORE_HOST
 from orchestrator.adapters.ray import embedded_cluster
-from tests.cluster.conftest import SCRIPTS, Server
+from tests.cluster.conftest import SCRIPTS, Server, wait_for
 from tests.cluster.inspecting import LOOPBACK, listening
 from tests.users import needs_root
 from workers.system.ray_tls import issue_pem
@@ -28,19 +29,44 @@ RAY = {  # a call that each kind of Ray's services has; without a token it is re
     "object manager": "/ray.rpc.ObjectManagerService/Pull",
     "worker": "/ray.rpc.CoreWorkerService/GetCoreWorkerStats",
 }
+NOT_SERVED = {grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED}
 GARBAGE = (b"", b"\0" * 8, b"\xff" * 4096, b"GET / HTTP/1.0\r\n\r\n")
 
 
-def ray_refuses(port: int, pem: bytes) -> bool:
-    """A service of Ray answers there, and asks for a token even if the caller has a certificate."""
+def call_without_token(port: int, pem: bytes) -> dict[grpc.StatusCode, str]:
+    """Call each of Ray's services with only a certificate. Return the details by status."""
+    answers = {}
     with grpc.secure_channel(f"127.0.0.1:{port}", grpc.ssl_channel_credentials(pem, pem, pem)) as channel:
-        for call in RAY.values():
+        for service, call in RAY.items():
             try:
                 channel.unary_unary(call)(b"", timeout=5)
+                answers[grpc.StatusCode.OK] = service
             except grpc.RpcError as error:
-                if error.code() == grpc.StatusCode.UNAUTHENTICATED:
-                    return True
-    return False
+                answers[error.code()] = f"{service}: {error.details()}"
+    return answers
+
+
+def assert_ray_refuses(command: str, port: int, pem: bytes) -> None:
+    """The port must ask for a token, or close without having served a call. Ray starts and ends idle workers at any time."""
+    answers = {}
+
+    def refuses_or_is_closed() -> bool:
+        answers.update(call_without_token(port, pem))
+        assert answers.keys() <= {grpc.StatusCode.UNAUTHENTICATED, *NOT_SERVED}, "it takes calls without a token"
+        is_open = any(one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in psutil.net_connections("tcp"))
+        return grpc.StatusCode.UNAUTHENTICATED in answers or not is_open
+
+    try:
+        wait_for("it asks for a token", refuses_or_is_closed)
+    except AssertionError as error:
+        pytest.fail(f"{command} answered {answers} at port {port}: {error}")
+
+
+def read_command(process: psutil.Process) -> str:
+    try:
+        return " ".join(process.cmdline())
+    except psutil.NoSuchProcess:
+        return f"the ended process {process.pid}"
 
 
 def disturb(port: int) -> None:
@@ -88,7 +114,7 @@ def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
     inboxes = [json.loads(job.log(rank).splitlines()[0])["port"] for rank in (0, 1)]
     agents_pem = issue_pem(json.loads((server.state_dir / "cluster.json").read_text())["token"])
     for address, port, process in listening(server):
-        command = " ".join(process.cmdline())
+        command = read_command(process)
         if address == STORE_HOST:  # only a store's gate can connect there
             with pytest.raises(TimeoutError):
                 socket.create_connection((address, port), timeout=0.2)
@@ -99,7 +125,7 @@ def test_every_port_is_local_and_asks_who_is_there(server: Server) -> None:
         elif " up " in command:
             assert httpx.get(f"http://127.0.0.1:{port}/api/v1/jobs").status_code == httpx.codes.UNAUTHORIZED
         elif port not in inboxes:  # they have a token of their own
-            assert ray_refuses(port, agents_pem), f"{command} takes calls without a token at port {port}"
+            assert_ray_refuses(command, port, agents_pem)
     assert (len(gloo), len(stores)) == (2, 2)  # a store for this generation, and one for the next
     for port in gloo + stores + inboxes:
         disturb(port)
