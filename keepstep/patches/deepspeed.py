@@ -22,7 +22,7 @@ ENGINE_STATE = Patch(
         "deepspeed/runtime/fp16/loss_scaler.py": "cur_iter last_overflow_iter cur_hysteresis",
         "deepspeed/runtime/zero/stage_1_and_2.py": "round_robin_bit16_offsets torch_autocast_gradscaler offloaded_states",
         "deepspeed/runtime/zero/stage3.py": "backup_optimizer torch_autocast_gradscaler _z3_optimizer",
-        "deepspeed/utils/mixed_precision_linkage.py": "_hp_mapping",
+        "deepspeed/utils/mixed_precision_linkage.py": "get_full_hp_param",
     },
 )
 PARTITIONS = Patch(

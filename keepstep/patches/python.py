@@ -17,7 +17,7 @@ RUN_MODULE = Patch("python.run_module", "run `python -m` in a fork of the launch
 KNOWN_OBJECTS = Patch(
     "python.known_objects",
     "tell the script's state and threads from those of Python and its libraries",
-    {"random": "_inst", "threading": "_DummyThread", "csv": "_csv", "prefixes": "_abc_ _foreach _self_"},
+    {"threading": "_DummyThread", "prefixes": "_foreach _self_"},
 )
 TORCH_STARTED = Patch(
     "torch.started_device",

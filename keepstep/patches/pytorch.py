@@ -58,7 +58,6 @@ MODULES = Patch(
     {
         "Module": "_parameters _buffers _non_persistent_buffers_set _modules",
         "torch/nn/modules/module.py": "_compiled_call_impl _extra_state",
-        "torch/nn/functional.py": "_C._nn",
         "torch/_dynamo/eval_frame.py": "_orig_mod",
     },
 )
@@ -96,7 +95,7 @@ FULLY_SHARD = Patch(
         "FSDPParamGroup": "fsdp_params _partial_reduce_output",
         "FSDPParam": "sharded_param unsharded_accumulated_grad",
         "torch/distributed/fsdp/_fully_shard/_fsdp_state.py": "_fsdp_param_groups",
-        "torch/distributed/fsdp/_fully_shard/_fsdp_param.py": "_unsharded_param",
+        "torch/distributed/fsdp/_fully_shard/_fsdp_param.py": "unsharded_param",
     },
 )
 BACKGROUND_COPIES = Patch(

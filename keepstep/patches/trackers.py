@@ -4,7 +4,7 @@ from keepstep.patches.patch import Patch
 
 WANDB_RUN = Patch("wandb.run", "continue the W&B run after a restart", {"module": "init"}, optional=True)
 WANDB_CONFIG = Patch(
-    "wandb.config", "let a restart change the config of its W&B run", {"Config": "_sanitize(key, val, allow_val_change)"}, optional=True
+    "wandb.config", "let a restart change the config of its W&B run", {"Config": "update(d, allow_val_change) __setitem__"}, optional=True
 )
 MLFLOW_RUN = Patch(
     "mlflow.run", "continue the MLflow run after a restart", {"MlflowClient": "create_run log_param log_batch"}, optional=True

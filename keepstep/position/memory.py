@@ -10,6 +10,7 @@ import gc
 import logging
 import pickle
 import sys
+from abc import ABC
 from functools import cache, cached_property
 from importlib.util import resolve_name
 from types import CellType, CodeType, FunctionType, MappingProxyType, MemberDescriptorType, MethodType, ModuleType
@@ -93,7 +94,7 @@ def _is_library(module: Any) -> bool:
 
 def _members(owner: Any) -> list[Any]:
     members = (item for item in vars(owner).items() if not item[0].startswith("__annotate"))  # Python 3.14 adds these functions
-    return [value for name, value in members if callable(value) or not name.startswith(("__", "_abc_"))]
+    return [value for name, value in members if callable(value) or not (name.startswith("__") or name in vars(ABC))]
 
 
 def _globals(code: CodeType, space: dict[str, Any]) -> list[Any]:

@@ -229,7 +229,7 @@ def _is_padding(array: Any) -> bool:
 
 def _is_global(generator: Any) -> bool:
     numpy, torch = sys.modules.get("numpy.random"), sys.modules.get("torch")
-    known = (vars(random)["_inst"], numpy and numpy.rand.__self__, torch and torch.default_generator)
+    known = (getattr(random.getstate, "__self__", None), numpy and numpy.rand.__self__, torch and torch.default_generator)
     of_devices = getattr(torch.get_device_module(kind), "default_generators", ()) if torch and (kind := accelerator_type()) else ()
     return any(generator is one for one in (*known, *of_devices))
 

@@ -15,7 +15,7 @@ from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Collection, Iterator
 from enum import Enum, EnumMeta
 from functools import cached_property, lru_cache
-from types import CodeType, FunctionType, MemberDescriptorType, ModuleType, SimpleNamespace
+from types import BuiltinFunctionType, CodeType, FunctionType, MemberDescriptorType, ModuleType, SimpleNamespace
 from typing import Any
 
 from keepstep.frameworks.arrays import is_a
@@ -75,7 +75,7 @@ class Allowlist:
             return True
         if value not in self._used:
             return False
-        if value.__module__ in ("math", "torch.nn.functional", "torch._C._nn"):
+        if value.__module__ in ("math", "torch.nn.functional") or _is_native_functional(value):
             return True
         if is_imported:
             return False
@@ -100,6 +100,12 @@ class Allowlist:
                 if self._is_script_function(function):
                     waiting += _named_by(function, value)
         return found
+
+
+def _is_native_functional(value: Any) -> bool:
+    """Whether ``torch.nn.functional`` offers this function from native code, as it does ``gelu``."""
+    members = getattr(sys.modules.get("torch.nn.functional"), "__dict__", {})
+    return isinstance(value, BuiltinFunctionType) and any(member is value for name, member in members.items() if not name.startswith("_"))
 
 
 def is_listed(value: Any, names_by_module: dict[str, str]) -> bool:

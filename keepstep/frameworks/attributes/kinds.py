@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import io
 import linecache
 import re
@@ -24,11 +25,12 @@ TRAINERS = frozenset({"lightning", "pytorch_lightning", "lightning_fabric", "tra
 KERAS = frozenset({"keras", "tf_keras"})
 # Objects of these packages are connections, displays or settings. The script or its hooks create them again.
 _TOOLS = TRAINERS | {
-    "keepstep", "logging", "threading", "_thread", "concurrent", "multiprocessing", "queue", "socket", "csv", "_csv", "tempfile", "re",
+    "keepstep", "logging", "threading", "_thread", "concurrent", "multiprocessing", "queue", "socket", "csv", "tempfile", "re",
     "tqdm", "rich", "loguru", "matplotlib", "psutil", "fsspec", "tokenizers", "datasets", "omegaconf", "deepspeed",
     "wandb", "mlflow", "tensorboard", "tensorboardX", "comet_ml", "neptune", "clearml", "aim", "dvclive", "trackio", "swanlab",
 }  # fmt: skip
 _TOOL_MODULES = ("torch.utils.", "torch.accelerator", "torch.profiler", "torch.distributed.", "tensorflow.python.ops.summary")
+_CSV_TYPES = (type(csv.reader([])), type(csv.writer(io.StringIO())), type(csv.reader([]).dialect))
 FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, type)
 _TOOL_TYPES = (*FUNCTIONS, types.MethodType, types.ModuleType, io.IOBase, np.ufunc, partial, weakref.ref)
 _ASSIGNED = re.compile(r"\bself\.(\w+)(?:: [^=\n]+)? = ")
@@ -56,6 +58,8 @@ def is_tool(value: Any) -> bool:
 
 @cache
 def is_tool_type(kind: type) -> bool:
+    if kind in _CSV_TYPES:
+        return True
     if package_of(kind) not in _TOOLS and any(base.__name__.endswith("Callback") for base in kind.__mro__):
         return False  # the user's own, inside another one
     return any(package_of(base) in _TOOLS or str(base.__module__).startswith(_TOOL_MODULES) or _of_device(base) for base in kind.__mro__)

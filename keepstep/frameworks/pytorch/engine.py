@@ -68,7 +68,7 @@ def is_saved_by(engines: Mapping[str, Engine], part: Any) -> bool:
     if any(inner is each for engine in engines.values() for each in engine.optimizers):
         return True
     params = part.parameters() if isinstance(part, torch.nn.Module) and not engines else ()  # else it may be an earlier stage's model
-    if is_a(inner, WRAPPER) or any("_hp_mapping" in vars(param) or vars(param).get("_z3_optimizer") for param in params):
+    if is_a(inner, WRAPPER) or any("get_full_hp_param" in vars(param) or vars(param).get("_z3_optimizer") for param in params):
         raise StateError("DeepSpeed trains it, and keeps the real weights in its engine. Pass that engine: run.restore(model=engine)")
     return False
 

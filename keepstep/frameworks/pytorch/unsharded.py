@@ -67,6 +67,6 @@ def unreduced(modules: Sequence[Any]) -> Iterator[Any]:
             yield from flat._params or [flat]
     for group in fsdp_groups(modules):
         for param in group.fsdp_params:
-            whole = param._unsharded_param.grad if hasattr(param, "_unsharded_param") else None
+            whole = param.unsharded_param.grad if hasattr(param, "unsharded_param") else None  # the first forward pass sets it
             if any(each is not None for each in (whole, param.unsharded_accumulated_grad, group._partial_reduce_output)):
                 yield param.sharded_param

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import time
-from functools import partial
+from functools import cache, partial
 from typing import Any
+from weakref import WeakSet
 
 from keepstep.frameworks.trackers.flushing import FLUSHERS
 from keepstep.frameworks.trackers.identity import is_restart, next_key
@@ -14,6 +15,7 @@ from keepstep.patches.trackers import WANDB_CONFIG, WANDB_RUN
 # Seconds between W&B's writes to its file, and between its uploads. Both are 15 by default, and a killed rank loses that much.
 WRITES, UPLOADS = "x_transaction_log_flush_interval", "x_file_stream_transmit_interval"
 INTERVALS = {WRITES: 1, UPLOADS: 5}
+_unlocked: WeakSet[Any] = WeakSet()  # the configs of resumed runs
 
 
 def hook(wandb: Any) -> None:
@@ -63,10 +65,28 @@ def _added(options: dict[str, Any]) -> dict[str, str]:
 
 
 def _unlock_config(config: Any) -> None:
-    WANDB_CONFIG.check(Config=type(config))
-    vars(config)["_sanitize"] = partial(_allow_change, config)  # setattr would add an entry to the config
-
-
-def _allow_change(config: Any, key: str, val: Any, allow_val_change: bool | None = None) -> Any:
     """A resumed run has its earlier config, so a value such as the node's name would raise an error."""
-    return type(config)._sanitize(config, key, val, allow_val_change is not False)
+    kind: type = type(config)
+    _hook_configs(kind)
+    _unlocked.add(config)
+
+
+@cache
+def _hook_configs(kind: type) -> None:
+    WANDB_CONFIG.check(Config=kind)
+    WANDB_CONFIG.wrap(kind, update=_update_config)
+    WANDB_CONFIG.decorate(kind, __setitem__=_assign_by_update, __setattr__=_assign_by_update)
+
+
+def _update_config(update: Any, config: Any, d: Any, allow_val_change: bool | None = None) -> Any:
+    return update(config, d, allow_val_change is not False if config in _unlocked else allow_val_change)
+
+
+def _assign_by_update(original: Any) -> Any:
+    def assign(config: Any, key: str, value: Any) -> None:
+        if config in _unlocked:
+            config.update({key: value})
+        else:
+            original(config, key, value)
+
+    return assign

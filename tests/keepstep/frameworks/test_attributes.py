@@ -253,7 +253,7 @@ class Scheduled(nn.Module):
         self.rule: Any = None
 
     def advance(self) -> None:
-        self.rule = [halve, nn.functional.relu, Window(3), defaultdict(Meter)]
+        self.rule = [halve, (nn.functional.relu, nn.functional.gelu), Window(3), defaultdict(Meter)]
 
     def upload(self) -> None:
         os.system("true")
@@ -291,7 +291,7 @@ def test_the_classes_and_functions_that_an_owner_uses_come_back() -> None:
     before.advance()
     Tracked(after := Scheduled()).attributes.load_state_dict(tracked.snapshot())
     own, activation, window, meters = after.rule
-    assert (own, activation, window.size, meters["new"]) == (halve, nn.functional.relu, 3, Meter())
+    assert (own, activation, window.size, meters["new"]) == (halve, (nn.functional.relu, nn.functional.gelu), 3, Meter())
 
 
 INSTALLED_CALLBACK = """

@@ -69,6 +69,9 @@ def folds(_):
             if name == "own":  # as if the server had sent the config from before the restart
                 one.config.node = "a"
                 one.config.update({"node": "b"})
+                one.config["node"] = "c"
+                one.config.node = "d"
+                assert one.config.node == "d"
 
 
 def transformers(net):
