@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -17,17 +18,25 @@ from .inspecting import assert_no_gap
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
+def stop_between_checkpoints(pids: list[int], shm: Path) -> bool:
+    """Stop the ranks, unless all have pinned a step. That would become a checkpoint without them."""
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    wait_for("the ranks have stopped", lambda: all(os_state(pid) == "T" for pid in pids))
+    if None in pinned_steps(shm, range(len(pids))).values():
+        return True
+    for pid in pids:
+        os.kill(pid, signal.SIGCONT)  # or the wait for that checkpoint could count as a hang
+    return False
+
+
 def test_a_damaged_checkpoint_is_found_and_the_one_before_taken(server: Server) -> None:
     job = server.training(checkpoint={"every_steps": 50}, resources={"nodes": 1, "processes_per_node": 2})
     wait_for("two checkpoints", lambda: len(job.items("checkpoints")) >= 2)
     wait_for("the restore test", lambda: "RestoreTested" in job.reasons())
     pids = [job.pid(0), job.pid(1)]
-    for pid in pids:
-        os.kill(pid, signal.SIGSTOP)
-    wait_for("the ranks have stopped", lambda: all(os_state(pid) == "T" for pid in pids))
     (shm,) = {slot.parent for slot in SHARED.glob(f"*/{job.id}.*/snap-*")}
-    # A step that both ranks have pinned becomes a checkpoint without them, and stays pinned until then.
-    wait_for("no checkpoint can follow", lambda: None in pinned_steps(shm, (0, 1)).values())
+    wait_for("no checkpoint can follow", lambda: stop_between_checkpoints(pids, shm))
     answer = server.post(f"/jobs/{job.id}/drills", {"fault": "corrupt_checkpoint"})
     assert answer.status_code == 200, answer.text
     assert "was changed" in answer.json()["message"]
