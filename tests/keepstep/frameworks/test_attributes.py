@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import csv
 import enum
 import importlib
 import itertools
@@ -164,14 +165,15 @@ def test_a_hook_that_runs_again_leaves_no_trace() -> None:
     assert after.first_batch is False
 
 
-def test_constants_parts_and_tools_are_neither_saved_nor_named() -> None:
+@pytest.mark.parametrize("tool", [logging.getLogger("training"), csv.writer(sys.stdout)])
+def test_constants_parts_and_tools_are_neither_saved_nor_named(tool: object) -> None:
     model, table = network(), np.zeros((2000, 2000))
     rows = [{"x": torch.ones(2)} for _ in range(5000)]
     one = Callback(teacher=network(), table=table, rows=rows, model=model, layer=model[0], file=None, token=object())
     tracked = Tracked(one, two := Callback(best=None, other=one), model=model)
     model(torch.randn(4, 2))
     assert tracked.snapshot() == {}
-    two.best, one.file = 2, logging.getLogger("training")
+    two.best, one.file = 2, tool
     assert tracked.snapshot() == {"Callback": {"file": {"lost": True}}, "Callback#2": {"best": {"value": 2}}}
     assert not tracked.warnings
 
