@@ -91,6 +91,7 @@ def _report_pause(group: Group, ranks: tuple[RankReport, ...], stacks: dict[int,
     """Record an event for a long pause, once per attempt and place: evaluations and similar work repeat."""
     rank, place, text = describe_pause(ranks, stacks, silent)
     is_loading = is_unattached(group, ranks) and not any(r.step or r.updates for r in ranks)
-    if is_loading or silent.age < MIN_PAUSE_S or place in group.pauses:
+    shortest_s = group.spec.timeouts.start_s if is_loading else MIN_PAUSE_S
+    if silent.age < shortest_s or place in group.pauses:
         return group
     return replace(group, pauses=(*group.pauses, place)[-KEPT_PAUSES:]).say(now, EventReason.LONG_PAUSE, text, rank)

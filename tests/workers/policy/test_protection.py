@@ -172,9 +172,15 @@ def test_a_later_stage_has_its_own_start(
 )
 def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankReport], stage: Stage) -> None:
     job = replace(decide(new_job(), earlier), training=False, stacks_asked_at=NOW - 1)
-    loading = [status(n, silent(n), silent={n: 9000.0}, stacks=(stacks(n, "load (train.py:3)"),), stacks_of=NOW - 1) for n in range(2)]
-    after = decide_group(job, look(*loading), NOW).group
-    assert (after.stage, after.pauses) == (stage, ())
+
+    def load(seconds: float) -> tuple[Stage, bool]:
+        loading = [status(n, silent(n), silent={n: seconds}, stacks=(stacks(n, "load (train.py:3)"),), stacks_of=NOW - 1) for n in range(2)]
+        after = decide_group(job, look(*loading), NOW).group
+        return after.stage, bool(after.pauses)
+
+    goes_on = stage is Stage.TRAINING
+    assert load(9000.0) == (stage, goes_on)  # it may be stuck, so the user must hear of it
+    assert load(job.spec.timeouts.start_s - 10) == (Stage.TRAINING, not goes_on)
 
 
 def test_a_loop_before_the_restored_stage_is_part_of_the_recovery() -> None:
