@@ -18,7 +18,7 @@ from keepstep.frameworks.site.sitecustomize import FOLDER_VARIABLE
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE
 from keepstep.rank.loops import surroundings
 from keepstep.rank.user_code import locals_of, user_frames
-from keepstep.stages.arguments import read_arguments
+from keepstep.stages.arguments import read_arguments, remove_added
 from keepstep.stages.keys import StageKey, stable_words
 
 NAME_VARIABLE = "KEEPSTEP_STAGE"
@@ -112,7 +112,9 @@ def _shell() -> tuple[str, list[str]]:
             added = set() if is_fork else set(_read("self", "environ")) - set(_read(rank, "environ"))
             if LAUNCH_VARIABLE in os.environ and (tmp := os.environ.get("TMPDIR")):  # the tool's imports name caches on this node
                 added = {entry for entry in added if tmp not in entry}
-            return _hash(_read(rank, "cmdline")), sorted(entry for entry in added if entry.partition("=")[0] not in _SET_BY_SHELLS)
+            return _hash(remove_added(_read(rank, "cmdline"))), sorted(
+                entry for entry in added if entry.partition("=")[0] not in _SET_BY_SHELLS
+            )
     return "", []
 
 

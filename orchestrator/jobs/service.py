@@ -412,6 +412,7 @@ class Service(OnBehalf):
         if spec.bundle != parent.spec.bundle or spec.study:
             self._check_bundle(spec)
         job = equipped(_new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen), parent)
+        job = replace(job, protection=parent.protection.for_retry())
         where = "from zero" if origin is None else _from(origin)
         if origin is None and spec.restart.resume:
             where = "from the script's own checkpoint, if that job has left one"

@@ -126,6 +126,9 @@ class JobFiles:
         spec = self._ranks.spec
         if spec.restart.resume is None:
             return True
+        if not restart.order.uses_own_checkpoint:
+            await self._try_keeping(partial(restart.skip_checkpoint, spec.restart.resume), STALL_S)
+            return True
         try:
             await self._watched(partial(restart.choose_checkpoint, spec.restart.resume, self._find_parent_url), PATIENT_STALL_S)
             if self._mirror is not None and len(spec.nodes) > 1:  # the other nodes need what was put back

@@ -27,7 +27,7 @@ from workers.files.mirror import Mirror, Writing
 from workers.files.named_places import find_named_places
 from workers.files.open_files import OpenFileLists
 from workers.files.overwrites import OverwriteGuard, Say
-from workers.files.own_checkpoints import OwnCheckpoints
+from workers.files.own_checkpoints import Choice, OwnCheckpoints
 from workers.files.script_files import BACKUP, OUTSIDE, STARTED, ScriptFiles
 from workers.files.tree import Tick, is_below
 
@@ -47,7 +47,7 @@ class RestartFiles:
         self.arguments: tuple[str, ...] = ()
         self._watching = threading.Lock()
         self._series: str | None = None  # of the checkpoint from which the script starts
-        self.has_places = False  # outside the job's folder
+        self.has_places = True  # outside the job's folder; also until we know
 
     @property
     def shares_checkpoints(self) -> bool:
@@ -72,9 +72,7 @@ class RestartFiles:
         if not own.record.has_started and (parent_url := find_parent_url()):
             self._inherit(own, parent_url, tick)
         choice = own.prepare(self.order.generation, self.order.rejected, tick)
-        sees_all = len(self._spec.nodes) == 1 or self.shares_checkpoints
-        other_nodes = self._open_files if self.shares_checkpoints else None
-        self.watch = CheckpointWatch(own, choice, self._spec.restart.keep_gb, sees_all, other_nodes)
+        self._start_watch(own, choice)
         if choice.checkpoint is None:
             text = f"starts without restart.resume.args, because no whole checkpoint matches {resume.when}"
         else:
@@ -84,6 +82,17 @@ class RestartFiles:
             if self.order.has_state:
                 text += ". A training with snapshots gets its state from KeepStep, so don't load that checkpoint after `run.restore`"
         self._say(f"generation {self.order.generation} {text}", EventReason.RESTORING)
+
+    def skip_checkpoint(self, resume: ResumePolicy, tick: Tick) -> None:
+        """Only follow the saves, in case a later training has no snapshots."""
+        self._start_watch(OwnCheckpoints(self._files, resume.when, self._say), Choice())
+        text = "starts without restart.resume.args, because each of its trainings so far has had snapshots"
+        self._say(f"generation {self.order.generation} {text}", EventReason.RESTORING)
+
+    def _start_watch(self, own: OwnCheckpoints, choice: Choice) -> None:
+        sees_all = len(self._spec.nodes) == 1 or self.shares_checkpoints
+        other_nodes = self._open_files if self.shares_checkpoints else None
+        self.watch = CheckpointWatch(own, choice, self._spec.restart.keep_gb, sees_all, other_nodes)
 
     def _inherit(self, own: OwnCheckpoints, parent_url: str, tick: Tick) -> None:
         with self._open_parent(parent_url, own.when, tick) as home:
@@ -138,7 +147,7 @@ class RestartFiles:
 
     @property
     def _has_stepped(self) -> bool:
-        return any(rank.first_step_at and rank.generation == self.order.generation for rank in self._ranks.reports())
+        return any((rank.first_step_at or rank.updates) and rank.generation == self.order.generation for rank in self._ranks.reports())
 
     def publish_open_files(self, writing: Callable[[], Mapping[int, Path] | None], tick: Tick) -> None:
         """Tell the node that follows the saves what this one is writing. After a rank has died, the last list stays."""

@@ -54,6 +54,12 @@ class PrepareFiles(AgentOrder[tuple[str, ...] | None]):
     generation: int
     has_state: bool  # the ranks restore a state from KeepStep
     rejected: str | None = None  # fingerprint of a checkpoint on which the script has failed
+    needs_arguments: bool = False  # even with ``has_state``, for a training without snapshots
+
+    @property
+    def uses_own_checkpoint(self) -> bool:
+        """Otherwise the script could load its older checkpoint over our state."""
+        return self.needs_arguments or not self.has_state
 
 
 @dataclass(frozen=True)

@@ -62,3 +62,7 @@ class ProtectionState:
     starts: StartHistory = StartHistory()
     later_stage: LaterStage | None = None  # until the job reports a new step
     is_unasked: bool = False  # in any generation; see ``RankReport``
+    needs_resume_arguments: bool = False  # some training of the job, or of the one that it retries, had no snapshots
+
+    def for_retry(self) -> ProtectionState:
+        return ProtectionState(needs_resume_arguments=self.needs_resume_arguments)

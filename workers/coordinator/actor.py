@@ -237,7 +237,8 @@ class Coordinator:
     async def _launch(self, action: Launch) -> None:
         spec = self.group.spec
         hosts = tuple(sorted({address for a in self._observation().agents if a.status for address in a.status.addresses}))
-        files = PrepareFiles(action.generation, action.restore.source != Source.NONE, find_rejected(self.group.failures))
+        has_state = action.restore.source != Source.NONE
+        files = PrepareFiles(action.generation, has_state, find_rejected(self.group.failures), self.group.protection.needs_resume_arguments)
         rendezvous, arguments = await asyncio.gather(
             self.agents.call_one(spec.lineup[0], OpenRendezvous(action.generation, hosts)), self.agents.call_one(spec.lineup[0], files)
         )

@@ -14,7 +14,7 @@ from workers.files.tree import is_below
 MAX_TEXTS = 20  # files that are searched for paths
 MAX_TEXT_BYTES = 256 << 10
 MAX_PATHS = 200  # in one file; with more, it is a list of data
-_WORD = re.compile(r"[\w./+@~-]+")
+_WORD = re.compile(r"(?<![\w./+@~})-])[\w./+@~-]+")  # not the end of f"{folder}/data"
 _KERNEL = tuple(f"{OUTSIDE}/{top}" for top in ("dev", "proc", "sys"))
 
 

@@ -65,7 +65,7 @@ class OverwriteGuard:
         chosen = self._select(written, held)
         self.has_copies = bool(chosen or held)
         # Ranks with a snapshot don't wait for a long search.
-        missed = {name for name in chosen if is_below(name, OUTSIDE) and written[name].st_mtime_ns > self._began_ns}
+        missed = {name for name in chosen if written[name].st_mtime_ns > self._began_ns}
         copied_bytes = 0
         for name in (name for name in chosen if not _is_same(held.get(name), written[name])):
             copied_bytes += written[name].st_size

@@ -227,6 +227,9 @@ class OwnCheckpoints:
             self.files.move(suspect.stored_at, suspect.name)
             text = f"KeepStep put {suspect.path} back, because the script made no progress from the checkpoint before it either"
             self.say(f"{text}. If it fails on both, check restart.resume.args", EventReason.RESTORING)
+        elif is_valid and self.files.stat(suspect.stored_at):
+            text = f"{suspect.path} may be whole, but it stays at {show_name(suspect.stored_at)}, because the script has saved since"
+            self.say(text, EventReason.FILES_KEPT)
         self.save(replace(self.record, suspect=None))
 
     def inherit(self, parent: OwnCheckpoints, tick: Tick) -> OwnCheckpoint | None:

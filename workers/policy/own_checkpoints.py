@@ -16,7 +16,7 @@ TRIES = 2  # one failure may have any cause
 def blame_checkpoint(verdict: Verdict, seen: Observation, ranks: Sequence[RankReport], failures: Sequence[Failure]) -> Verdict:
     """Excuse an error of a script that has made no progress from a checkpoint that may be half-written."""
     doubtful = next((a.status.doubtful_checkpoint for a in seen.agents if a.status and a.status.doubtful_checkpoint), None)
-    if doubtful is None or verdict.kind != FailureClass.USER or any(rank.first_step_at for rank in ranks):
+    if doubtful is None or verdict.kind != FailureClass.USER or any(rank.first_step_at or rank.updates for rank in ranks):
         return verdict
     if _count(failures, _REJECTED + doubtful) >= TRIES:  # the one before has not helped
         return verdict

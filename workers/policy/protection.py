@@ -27,6 +27,8 @@ def remember_protection(group: Group, now: float) -> Group:
     """Keep the level that the ranks show. It stays while they show none, as during a restart."""
     if any(rank.is_unasked for rank in group.ranks):
         group = group.with_protection(is_unasked=True)
+    if group.spec.restart.resume and any(_find_report(rank) not in (None, SNAPSHOTS) for rank in group.ranks):
+        group = group.with_protection(needs_resume_arguments=True)
     report = decide_protection(group, now)
     if report is None:
         return group

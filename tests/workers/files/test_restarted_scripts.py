@@ -173,11 +173,11 @@ os.mkdir("out"), os.symlink("../scores.csv", "out/scores"), os.symlink("/etc/pas
     assert "the outputs lack out/users" in jobs.events
 
 
-def test_a_job_with_snapshots_gets_the_arguments_and_keeps_its_files(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_with_snapshots_gets_no_arguments_and_keeps_its_files(jobs: Jobs, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_files, "QUICK_S", 60.0)  # for a busy machine
     script = """
 import keepstep
-assert sys.argv[1:] == ["--continue"] * generation
+assert not sys.argv[1:]
 Path("ELSEWHERE/log").write_text(f"from {generation}")
 Path("state").write_text(f"from {generation}")
 run = keepstep.start()
@@ -189,3 +189,19 @@ generation or kill()
     assert jobs.download(f"kept/before-generation-1/outside{jobs.folder}/log") == b"from 0"
     assert f"only from these places: its working directory, KEEPSTEP_CHECKPOINT_DIR, {jobs.folder}/log" in jobs.events
     assert jobs.download("kept/before-generation-1/work/state") == b"from 0"
+
+
+def test_a_later_training_without_snapshots_gets_the_arguments(jobs: Jobs) -> None:
+    script = """
+import keepstep
+from keepstep.protocol.protection import LATER_LOOP
+from keepstep.rank.protection import step_down
+run = keepstep.start()
+state = run.restore(state={"w": 1}).state
+assert (run.steps, sys.argv[1:]) == (generation, ["--continue"] * generation)
+generation or run.step(state=state)
+step_down(LATER_LOOP)
+Path("state").write_text("step 7")
+generation or kill()
+"""
+    assert jobs.run(script, CONTINUE) is Outcome.SUCCEEDED, jobs.events
