@@ -25,6 +25,7 @@ from keepstep.frameworks.tensorflow.keras_call import FitCall
 from keepstep.frameworks.tensorflow.keras_input import batches_of_fit, fetch_in_graph
 from keepstep.frameworks.tensorflow.keras_timing import fetch_timer
 from keepstep.frameworks.tensorflow.keras_variables import assign, values_of
+from keepstep.frameworks.trainers.automatic import IS_AUTOMATIC
 from keepstep.protocol.protection import ProtectionReport
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
@@ -57,7 +58,6 @@ class _Fits:
 
     finished: list[Any] = field(default_factory=list)  # the callback state of each
     restored: bool = False  # the callback has called ``run.restore``, not the script
-    is_automatic: bool = False  # KeepStep has added that callback
 
 
 def _fits_of(run: Run) -> _Fits:
@@ -132,7 +132,7 @@ class KeepStep(_Callback):
         """Return whether a fit of this model gets a state of its own. That of a new model does, such as in the next fold."""
         fits = _fits_of(self._run)
         if fits.restored:
-            return model not in _trained or fits.is_automatic != self.is_automatic
+            return model not in _trained or self._run._session.stage.memory[IS_AUTOMATIC] != self.is_automatic
         return not self._run._session.stage.restored
 
     def begin(self) -> None:
@@ -145,8 +145,9 @@ class KeepStep(_Callback):
         source = None if self.is_automatic else batches_of_fit(self.model)
         if fresh:
             run._session.end_stage()
-            run.restore(model=self.model, **self._named)
-            run._session.stage.memory["fits"] = _Fits(restored=True, is_automatic=self.is_automatic)
+            if not self._restore():
+                return
+            run._session.stage.memory |= {"fits": _Fits(restored=True), IS_AUTOMATIC: self.is_automatic}
             _trained.add(self.model)
         self._warn_about_unsaved(source)
         stage = run._session.stage
@@ -177,6 +178,11 @@ class KeepStep(_Callback):
                 if logger.filename in saved["csv"]:  # otherwise CSVLogger would overwrite the file
                     os.truncate(logger.filename, min(saved["csv"][logger.filename], os.path.getsize(logger.filename)))
                     logger.append = True
+
+    def _restore(self) -> bool:
+        """Return whether the stage has begun."""
+        self._run.restore(model=self.model, **self._named)
+        return True
 
     def _warn_about_unsaved(self, source: Batches | None) -> None:
         parts = self._run._session.stage.parts

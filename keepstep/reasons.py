@@ -113,7 +113,7 @@ class EventReason(StrEnum):
     RESTORE_TESTED = "RestoreTested"  # a checkpoint was loaded as a test, and equals its snapshot
     CHECKPOINT_UNVERIFIED = "CheckpointUnverified"  # a restore test or a drill's check failed, or could not run
     RETENTION_FAILED = "RetentionFailed"  # old checkpoints could not be deleted
-    SNAPSHOTS_DEGRADED = "SnapshotsDegraded"  # snapshots or their parity lack memory or time, so a failure may cost more
+    SNAPSHOTS_DEGRADED = "SnapshotsDegraded"  # snapshots are missing, or they or their parity lack memory or time. Failures cost more
 
     # The script
     STATE_NOT_SAVED = "StateNotSaved"  # something that training changes is in no snapshot, or the best model is gone

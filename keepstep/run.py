@@ -29,8 +29,9 @@ from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import RankConfig, read_environment
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.claim import claim
+from keepstep.rank.claim import RIVAL, claim
 from keepstep.rank.protection import COUNTING, step_down
+from keepstep.rank.rivals import mark_rival
 from keepstep.rank.roles import serves
 from keepstep.rank.session import Session
 from keepstep.rank.step_calls import note_calls, repeated_loop
@@ -123,9 +124,11 @@ class Run:
         if stage.step_ended is not None:
             self._step_seconds = time.perf_counter() - stage.step_ended
             snapshots.interval.observe_step(self._step_seconds)
-        if not stage.stepped:
+        if is_first := not stage.stepped:
             session.first_step()
         stage.count_step(fresh)
+        if is_first:
+            session.release_staged()
         snapshots.agree_on_interval()
         if session.stop.requested:
             session.agreement.agree_on_stop(stage.job_steps, self._step_seconds + snapshots.interval.backlog_s)
@@ -186,6 +189,8 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool, adapter:
         return _started
     environment = read_environment()
     if mismatch := claim(environment):
+        if mismatch is RIVAL:
+            mark_rival()
         step_down(mismatch)
         environment = read_environment({name: value for name, value in os.environ.items() if not name.startswith("KEEPSTEP_")})
     if strategy is not None:

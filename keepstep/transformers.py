@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,11 +19,11 @@ from keepstep.frameworks.model_files import GONE, SOURCES, copy, copy_named_file
 from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.frameworks.pytorch.adapter import check_torch
 from keepstep.frameworks.pytorch.wrapping import unwrap
-from keepstep.frameworks.trainers.automatic import is_left_to_script
+from keepstep.frameworks.trainers.automatic import has_script_restored, is_left_to_script
 from keepstep.frameworks.trainers.replay import private_worker_seeds
-from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported, in_job, suggest_remedy
+from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported, in_job
 from keepstep.frameworks.trainers.training import Training, check_support, has_saved_state, replaces_checkpoint
-from keepstep.frameworks.trainers.transformers_entry import UPGRADE, has_script_restored, install
+from keepstep.frameworks.trainers.transformers_entry import UPGRADE, install
 from keepstep.frameworks.trainers.transformers_fallback import OwnCheckpoints
 from keepstep.frameworks.trainers.transformers_loop import LoopPosition, TrainerLoop
 from keepstep.patches.data import WORKER_SEEDS
@@ -31,7 +31,6 @@ from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.transformers import FIRST_STEP, LOOP
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
-from keepstep.snapshot.admission import NoRoomForSnapshots
 from keepstep.snapshot.tree import StateError
 
 _STATE = ("epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step", "best_model_checkpoint")
@@ -66,6 +65,7 @@ def prepare_snapshots(trainer: Any, checkpoint: Any, fallback: OwnCheckpoints, c
         if _own_callback(trainer) is None and is_left_to_script():
             raise Unsupported(*_WITHOUT_RESTORE)
         _check_trainer(trainer)
+        fallback.refuse_if_abandoned()
     except Unsupported as error:
         fallback.obstacle = error.reason, error.remedy
         return fallback.choose(checkpoint)
@@ -130,9 +130,9 @@ class _Train(Training):
     """Saves and restores the state of a trainer, as the listener of its loop."""
 
     def __init__(self, trainer: Any, loop: TrainerLoop, fallback: OwnCheckpoints, patches: TrainerPatches, call: ExitStack) -> None:
-        super().__init__(trainer.args.world_size, "", {})
         self.trainer, self._loop, self._fallback, self._call = trainer, loop, fallback, call
         self._parts = callback.parts if (callback := _own_callback(trainer)) else {}
+        super().__init__(trainer.args.world_size, "", {}, None if self._parts else fallback.step_down)
         self._resumed = False
         self._lost_best: str | None = None  # the best checkpoint, if it was missing at the restart
         self._shares_folder = False  # with a later training, which began before the restart
@@ -175,8 +175,7 @@ class _Train(Training):
         self._fallback.obstacle = None
         self.data.taken = self._loop.position.batches
         self._call.enter_context(private_worker_seeds())
-        with self._stepping_down():
-            self.restore(self._save, self._load, **self._found(), **self._parts)
+        self.restore(self._save, self._load, **self._found(), **self._parts)
         self._loop.position.batches = self._loop.position.batches or self.data.taken  # release 0.2 saved only that count
         if not self._resumed and self.run.job_steps and trainer.args.load_best_model_at_end:
             self.in_phase("save", _set_aside_best, trainer.args.output_dir)
@@ -184,21 +183,10 @@ class _Train(Training):
     def batches(self, loader: Any) -> Iterator[Any]:
         return self.data.batches(loader, [loader], self._loop.position.epoch)
 
-    def finish_step(self) -> None:
-        with self._stepping_down():
-            super().finish_step()
-
-    @contextmanager
-    def _stepping_down(self) -> Iterator[None]:
-        """Go on without snapshots if the trainer's objects don't fit into one, unless that would abandon a saved state."""
-        try:
-            yield
-        except (StateError, PatchMismatch) as error:
-            if self._parts or isinstance(error, NoRoomForSnapshots) or not self.run._session.abandon_stage():
-                raise
-            self._loop.release()
-            self._fallback.obstacle = f"KeepStep cannot save the Trainer's state ({error})", suggest_remedy(error)
-            self._fallback.take_over()
+    def fall_back(self, reason: str, remedy: str) -> None:
+        self._loop.release()
+        self._fallback.obstacle = reason, remedy
+        self._fallback.take_over()
 
     def _train_batch(self, train: Any, /, *args: Any, **options: Any) -> Any:
         trainer = self.trainer

@@ -149,7 +149,7 @@ def _new_iterator(reference: Callable[[], Any]) -> Any:
     collate = WatchedCollate(loader.collate_fn, partial(warn, IN_WORKERS)) if loader.num_workers else loader.collate_fn
     with STATEFUL_LOADER.swap(loader, dataset=dataset, collate_fn=collate):
         iterator = type(loader)._get_iterator(loader)
-    _follow_iterators_like(iterator)
+    _follow_iterators_like(iterator, warn)
     return iterator
 
 
@@ -173,7 +173,7 @@ class _LoaderStates:
 
     def __init__(self, loader: Any, feed: Feed) -> None:
         if loader._iterator is not None:
-            _follow_iterators_like(loader._iterator)
+            _follow_iterators_like(loader._iterator, feed.warn)
         self.feed, self._loader = feed, weakref.ref(loader)
         self._states: dict[int, _After] = {}
         started = loader._iterator is not None and not loader._initial_iter_for_state_dict
@@ -278,8 +278,10 @@ def _generator_state(loader: Any) -> Any:
     return None if loader.generator is None else loader.generator.get_state()
 
 
-def _follow_iterators_like(iterator: Any) -> None:
-    STATEFUL_LOADER.check(iterator=iterator)
+def _follow_iterators_like(iterator: Any, warn: Callable[[str], None]) -> None:
+    if not STATEFUL_LOADER.fits(iterator=iterator):
+        warn(UNKNOWN_VERSION)
+        return
     _patch_iterators(next(kind for kind in type(iterator).__mro__ if "__next__" in vars(kind)))
 
 

@@ -115,6 +115,10 @@ class NodeFiles:
     def claim(self, rank: int) -> Path:
         return self.shm / f"claim-{rank}"
 
+    def journal_lock(self) -> Path:
+        """Concurrent trainings hold it while they record a checkpoint of Lightning."""
+        return self.shm / "journal-lock"
+
     def launch(self, rank: int) -> Path:
         return self.shm / f"launch-{rank}.json"
 

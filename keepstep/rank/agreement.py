@@ -72,6 +72,16 @@ class Agreement:
                 self._publish("keepstep/stop", step + margin)
             self.stop_at = self._read("keepstep/stop")
 
+    def post_abandonment(self, stage: int, step: int, snapshot: int) -> None:
+        """Tell the other ranks that this one takes no snapshots from ``step`` on. ``snapshot``: the step of its newest one, or 0."""
+        self._publish(f"keepstep/abandoned/{stage}/snapshot", snapshot)
+        self._publish(f"keepstep/abandoned/{stage}", step)
+
+    def abandonment(self, stage: int) -> tuple[int, int] | None:
+        """Return (step, snapshot) if any rank has abandoned this stage."""
+        step = self._read(f"keepstep/abandoned/{stage}")
+        return None if step is None else (step, self._read(f"keepstep/abandoned/{stage}/snapshot") or 0)
+
     def _publish(self, key: str, number: int) -> None:
         self._call(lambda store: store.set(key, self._signed(key, number)))
 

@@ -12,6 +12,7 @@ import os
 import re
 import sys
 from collections.abc import Mapping
+from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
@@ -33,18 +34,51 @@ _SECOND_PROCESS = (  # an incident shows 300 characters
     "this is the second process for rank {}, but a rank has only one saved state. Run one training at a time, "
     "or one per rank with resources.processes_per_node. To train without snapshots, set KEEPSTEP_CALLBACKS=0 and remove KeepStep's calls"
 )
-_held: int | None = None  # lock file of this process's claim
+RIVAL = ProtectionReport(
+    ProtectionLevel.NONE, "Several trainings run at the same time, and only one gets snapshots", "Run them in turn, or use a sweep"
+)
+_RANK, _UNASKED, _FIRST_COMMAND = range(3)  # locks. Each has one byte per generation in the claim file
+_GENERATION_BITS, _COMMAND_DIGITS = 24, 9
 _holder: int | None = None  # pid; a fork inherits the file, but not the lock
+_has_started = False
 
 
 def claim(environment: RankConfig) -> ProtectionReport | None:
-    """Claim the rank for this process, or return why it is not that rank. Raises NestedLauncher if another process has a claim."""
+    """Claim the rank for this process, or return why it is not that rank. Raises NestedLauncher if another script has a claim."""
+    global _has_started, _holder
     if environment.shm is None:
         return None
+    _has_started = True
     mismatch = rank_mismatch(environment.place, os.environ, _process_group())
-    if not _lock(environment.shm, environment.place, is_shared=mismatch is not None):
+    if _lock(environment, _RANK, is_shared=mismatch is not None):
+        _holder = os.getpid()
+        return mismatch
+    if _lock(environment, _UNASKED, is_shared=True):
         refuse_launcher(environment, _SECOND_PROCESS.format(environment.place.rank))
-    return mismatch
+    return RIVAL
+
+
+def claim_unasked(environment: RankConfig) -> bool:
+    """Claim the rank for a trainer. Return False if another process has it."""
+    global _holder
+    if _lock(environment, _RANK):
+        _lock(environment, _UNASKED)
+        _holder = os.getpid()
+    return holds_claim()
+
+
+def claim_command(environment: RankConfig, command: str) -> bool:
+    """Return False if another running process of this rank has named the same hash of a command."""
+    return _lock(environment, _FIRST_COMMAND + int(command[:_COMMAND_DIGITS], 16))
+
+
+def holds_claim() -> bool:
+    return _holder == os.getpid()
+
+
+def is_worker() -> bool:
+    """Whether this is a worker of multiprocessing that trains by itself, without a claim."""
+    return multiprocessing.parent_process() is not None and not holds_claim() and _process_group() is None
 
 
 def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
@@ -53,7 +87,7 @@ def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
         return None
     if mismatch := rank_mismatch(environment.place, os.environ, _process_group()):
         return mismatch
-    if _holder == os.getpid():
+    if holds_claim():
         return None
     if multiprocessing.parent_process() is not None:  # after a restart, another worker could get its state
         return ProtectionReport(ProtectionLevel.NONE, "This training runs in a worker of multiprocessing", "Train in the main process")
@@ -81,7 +115,7 @@ def refuse_launcher(environment: RankConfig, message: str) -> NoReturn:
 def has_joined() -> bool:
     """Whether this process has called ``keepstep.start`` or joined a process group."""
     jax_has = getattr(sys.modules.get("keepstep.frameworks.jax.group"), "has_joined", bool)()
-    return _held is not None or _process_group() is not None or bool(jax_has)
+    return _has_started or _process_group() is not None or bool(jax_has)
 
 
 def rank_mismatch(place: RankPosition, env: Mapping[str, str], group: tuple[int, int] | None) -> ProtectionReport | None:
@@ -115,16 +149,21 @@ def _number(env: Mapping[str, str], name: str, default: int) -> int:
     return int(text) if re.fullmatch(r"\d+", text) else default
 
 
-def _lock(shm: Path, place: RankPosition, is_shared: bool) -> bool:
-    """Return False if another running process has claimed this rank of this generation. The lock ends with the process."""
+def _lock(environment: RankConfig, number: int, is_shared: bool = False) -> bool:
+    """Return False if another running process of this rank and generation has that lock. It ends with the process."""
     import fcntl  # Windows lacks it, and only jobs get here
 
-    global _held, _holder
-    _held = os.open(NodeFiles(shm).claim(place.rank), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    assert environment.shm is not None
+    file = _open_once(NodeFiles(environment.shm).claim(environment.place.rank))
+    byte = (number << _GENERATION_BITS) + environment.place.generation
     try:
-        fcntl.lockf(_held, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB, 1, place.generation)
+        fcntl.lockf(file, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB, 1, byte)
     except BlockingIOError:
-        os.close(_held)
         return False
-    _holder = os.getpid()
     return True
+
+
+@cache
+def _open_once(path: Path) -> int:
+    """Closing any descriptor of the file would end all locks of this process."""
+    return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

@@ -15,6 +15,7 @@ from typing import Any
 from keepstep.compat import call_after_fork
 from keepstep.frameworks.registry import Adapter, Wraps
 from keepstep.frameworks.trackers.flushing import FLUSHERS, flush_trackers
+from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase, Source
@@ -22,13 +23,18 @@ from keepstep.rank.agreement import Agreement
 from keepstep.rank.protection import COUNTING, FOLLOWS_STEP_DOWN, publish_protection, require_protection, withdraw_protection
 from keepstep.rank.reporter import Reporter
 from keepstep.rank.restoring import FIXED_SHARDS, KEEPS_SIZE, indivisible
+from keepstep.rank.rivals import has_rivals
 from keepstep.rank.snapshots import Snapshots
 from keepstep.rank.stop import Stop
 from keepstep.reasons import EventReason
-from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.admission import NoRoomForSnapshots
+from keepstep.snapshot.tree import CAPTURE_ERRORS, StateError, StateUnavailable
 from keepstep.snapshot.writer import SnapshotWriter
+from keepstep.stages.handover import release
 from keepstep.stages.sequence import Stages
 from keepstep.stages.stage import LONGEST_WINDOW, Stage
+
+END_NOT_SAVED = "KeepStep cannot save the trainer's last step {step} ({error}). A restart repeats the steps since its newest snapshot"
 
 
 class Session:
@@ -75,7 +81,7 @@ class Session:
             stage.elastic = False
         if not self.stages.is_replayed:
             self.reporter.restored(stage.elastic)
-        if environment.shm and withdraw_protection(environment):
+        if environment.shm and (has_rivals() or withdraw_protection(environment)):  # a rival's level stays
             stage.attach(FOLLOWS_STEP_DOWN, lambda: True)
         if stage.steps:
             stage.settings.watch()
@@ -98,6 +104,16 @@ class Session:
             stage.steps_elsewhere = stage.job_steps
         if stage.watch and stage.watch.owners is None:  # a callback counts a step only after the end of its epoch
             stage.epoch_ends.first_step(resumed=stage.steps > 0)
+
+    def release_staged(self) -> None:
+        """Free the restored checkpoint after the first step. If a trainer cannot save that step, raise: the next stage needs it."""
+        shm, restore = self.environment.shm, self.environment.restore
+        if not (shm and restore and restore.staged):
+            return
+        if self.snapshots.is_guarded and not self.stage.delays_snapshot:
+            self.snapshots.probe()
+            self.snapshots.overdue = True
+        release(shm)
 
     def end_stage(self) -> None:
         """End the current stage, if there is one. ``keepstep.start`` and ``run.restore`` call it."""
@@ -161,22 +177,44 @@ class Session:
         if counting := sys.modules.get(COUNTING):
             counting.stop_counting()
 
-    def abandon_stage(self) -> bool:
-        """Drop a stage whose state cannot be saved, and return True. Refuse if the job has any saved state."""
-        if self.environment.restore or self.stages.has_others or self.snapshots.newest_step:
+    def may_abandon_stage(self, error: Exception) -> bool:
+        """Return whether training may go on after ``error``. It may not if it has failed to load its saved state."""
+        if isinstance(error, StateUnavailable) or (isinstance(error, NoRoomForSnapshots) and not self.is_unasked):
             return False
-        self._hand_over()
-        self._new_stage(self.stage.job_steps)
-        return True
+        if self.environment.trial and (self.environment.restore or self.snapshots.newest_step):  # a study must show the error
+            return False
+        return self.stage.restored or not self.stages.restored_steps
+
+    def abandon_stage(self) -> int:
+        """End a stage whose state cannot be saved. Its newest snapshot stays. Return the stage's steps in that one, or 0."""
+        stage, stages = self.stage, self.stages
+        self.snapshots.land()
+        step, snapshot = max(stage.job_steps, stages.job_steps), self.snapshots.newest_step
+        if self.snapshots.writer is not None:
+            step, snapshot = self.agreement.abandonment(stages.begun) or (step, snapshot)
+            self.agreement.post_abandonment(stages.begun, step, snapshot)
+        saved_steps = snapshot - (stage.steps_elsewhere or 0) if snapshot else stages.restored_steps
+        stages.abandon(step, snapshot, self._close_writer())
+        self._new_stage(step)
+        return saved_steps
 
     def _hand_over(self) -> None:
-        self.snapshots.background.close()
-        writer, self.snapshots.writer = self.snapshots.writer, None
-        if writer is not None:
-            writer.close()
+        agreed = self._close_writer()
+        if self.snapshots.is_guarded and (abandonment := self.agreement.abandonment(self.stages.begun)):
+            self.stages.abandon(*abandonment, agreed)  # another rank has, after the last snapshot of this one
+            return
         regular = self.snapshots.regular_step
         last = regular if self.stage.weights.changed_since_step() else self.snapshots.newest_step
-        self.stages.end(self.stage.job_steps, regular, last, self.stop.requested, writer.agreed_step() if writer else None)
+        self.stages.end(self.stage.job_steps, regular, last, self.stop.requested, agreed)
+
+    def _close_writer(self) -> int | None:
+        """Return its ``agreed_step``."""
+        self.snapshots.background.close()
+        writer, self.snapshots.writer = self.snapshots.writer, None
+        if writer is None:
+            return None
+        writer.close()
+        return writer.agreed_step()
 
     # -- the last step
 
@@ -208,7 +246,15 @@ class Session:
             return
         if writer is not None and writer.newest < stage.job_steps and not self.stages.is_replayed and self._between_steps():
             with self.reporter.phase(RankPhase.SAVE):
-                self.snapshots.take(pin=True, is_regular=is_regular)
+                self._take_last(is_regular)
+
+    def _take_last(self, is_regular: bool) -> None:
+        try:
+            self.snapshots.take(pin=True, is_regular=is_regular)
+        except (*CAPTURE_ERRORS, PatchMismatch) as error:
+            if not self.snapshots.is_guarded:
+                raise
+            self.warn(EventReason.SNAPSHOTS_DEGRADED, f"end {self.stages.number}", END_NOT_SAVED.format(step=self.stage.steps, error=error))
 
     def _between_steps(self) -> bool:
         """Whether the state is still that of the last finished step, as far as we can tell.

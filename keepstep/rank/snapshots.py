@@ -28,6 +28,7 @@ from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.slot_rule import is_behind
 from keepstep.snapshot.slots import SLOTS
 from keepstep.snapshot.steady import Owned
+from keepstep.snapshot.tree import StateError, flatten
 from keepstep.snapshot.writer import SnapshotWriter
 from keepstep.stages.sequence import Stages
 from keepstep.stages.stage import Stage
@@ -64,6 +65,7 @@ class Snapshots:
         self.newest_step = self.regular_step = 0  # the job's steps of this stage's newest snapshot, and of its loop's newest
         self.overdue = False  # a snapshot was due while ranks were out of step
         self.is_optional = False  # training goes on if not even the first one fits
+        self.is_guarded = False  # a trainer steps down if its state cannot be saved
         self._pin_overdue = False
         self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
@@ -125,6 +127,11 @@ class Snapshots:
                 if not is_staged:
                     raise
 
+    def probe(self) -> None:
+        """Raise what a snapshot would raise for a state that cannot be saved."""
+        shared, own = self._stage.capture()
+        flatten({"shared": shared, "own": own.tree()})
+
     def _is_staged(self) -> bool:
         """Whether the restored checkpoint still takes memory. The agent frees that soon after the first step."""
         restore, shm = self._environment.restore, self._environment.shm
@@ -171,6 +178,9 @@ class Snapshots:
         self.land()
         if not writer.takes(self._stage.job_steps, pin, is_last):
             return
+        if self.is_guarded and self._agreement.abandonment(self._stages.begun):
+            self.probe()  # this rank may know the cause too
+            raise StateError("the log of another rank says why")  # more snapshots would overwrite the last one that all ranks have
         begun = time.perf_counter()
         owned = None if is_last else self.background.steady(self._stage.parts, writer.shape_changes)
         self._say_why_copies_block()

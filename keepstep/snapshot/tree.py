@@ -44,6 +44,10 @@ class StateUnavailable(StateError):
     """The state to resume from can no longer be read. The script is not to blame, and another state may work."""
 
 
+# What reading an unusual object may raise. Faults of a device or a disk are not among them.
+CAPTURE_ERRORS = (StateError, AttributeError, LookupError, NotImplementedError, TypeError, ValueError)
+
+
 @dataclass(frozen=True, slots=True)
 class LeafSpec:
     """One array. ``kind`` is "numpy", "scalar" (a NumPy scalar) or "torch". ``dtype`` is the library's own name. ``size`` is in bytes."""

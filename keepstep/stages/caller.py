@@ -63,7 +63,7 @@ def find_caller() -> Caller:
         place=_hash(places),
         loops=_hash(values) if values else "",
         details=_hash([variables, argv, lines]),
-        program=_hash([*takewhile(lambda word: not _SETTING.search(word), argv)]),
+        program=_hash(_program(argv)),
         shell=shell,
         sources=" ".join(sources),
     )
@@ -87,6 +87,18 @@ def _list_without_hooks(variables: list[str]) -> list[list[str]]:
     emptied = [entry.replace(folder, "") for entry in variables]  # `src:$PYTHONPATH` leaves its colon if there is no other path
     removed = [entry.replace(f"{folder}:", "").replace(f":{folder}", "") for entry in variables]
     return [emptied, removed]
+
+
+def read_program(pid: int) -> list[str]:
+    """Return a process's command up to its first option or number. Empty if it has ended."""
+    try:
+        return _program(list(filter(None, _read(pid, "cmdline"))))
+    except OSError:
+        return []
+
+
+def _program(words: list[str]) -> list[str]:
+    return list(takewhile(lambda word: not _SETTING.search(word), words))
 
 
 def _values(frame: FrameType, names: list[str]) -> list[str]:

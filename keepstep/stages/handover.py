@@ -17,6 +17,7 @@ from keepstep.snapshot.writer import RankPosition
 from keepstep.stages.keys import StageKey
 
 POLL_S = 0.005
+UNSAVED = -1  # stands in ``Handover.used`` for a stage that was abandoned before its first snapshot
 _ONE_RANK = 1 << 48  # one counter has the number of ranks in its high bits, and the sum of their steps below
 
 

@@ -18,7 +18,7 @@ from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.reader import Restored
 from keepstep.snapshot.tree import StateError, StateUnavailable
 from keepstep.stages.caller import NAME_VARIABLE, Caller, find_caller
-from keepstep.stages.handover import Handover, Outcome, has_finished, hold, note_finished, read_handover, release
+from keepstep.stages.handover import UNSAVED, Handover, Outcome, has_finished, hold, note_finished, read_handover
 from keepstep.stages.keys import StageKey, find_stage, guess_stage, resolve_aliases
 from keepstep.stages.saved import SOURCE_FOLDERS, SavedStage, pack, unpack
 
@@ -41,6 +41,16 @@ TRAINS_AGAIN = (
     "Stage {number} ({label}) had finished at its step {steps}, but it trains on after the restart. Unless you raised its length, the "
     "result differs. Check the condition that ends its loop before each step, and base it on `run.steps` and the parts"
 )
+
+
+def read_pending_keys(environment: RankConfig) -> list[StageKey]:
+    """Return the keys of the restored stages that no process has begun yet. It needs no claim. Raises StateError."""
+    if environment.restore is None or environment.shm is None:
+        return []
+    handover = read_handover(environment.shm, environment.place.rank, environment.place.generation)
+    if handover is None or handover.restored is None:
+        return Stages(environment, 0.0, None, lambda *_: None).read_keys()
+    return [StageKey(*fields) for index, (fields, _) in enumerate(handover.restored) if index not in handover.used]
 
 
 class Stages:
@@ -85,31 +95,54 @@ class Stages:
     def others_are_elastic(self) -> bool:
         return all(stage.own.elastic for index, stage in enumerate(self._all) if index != self._current)
 
+    @property
+    def begun(self) -> int:
+        """The number of stages that have begun in this start. All ranks count alike."""
+        return len(self._handover.used)
+
+    @property
+    def restored_steps(self) -> int:
+        """The steps in the saved state of the current stage, or of the next one if none has begun."""
+        return self._all[self._current].steps if self._all else self.expected_steps()
+
     def expected_steps(self) -> int:
         """Return the steps that the next stage has finished before the restart. It waits for no other rank."""
         handover, begin = self._handover, self._environment.restore
         if begin is None:
             return 0
-        if handover.restored is None:
-            try:
-                state = self._read_restored(begin)
-                own = self._find_own(state)
-            except StateError:  # ``begin`` reports it
-                return begin.step
-            self._remember(unpack(state.step, state.shared, own)[0])
+        try:
+            saved = self.read_keys()
+        except StateError:  # ``begin`` reports it
+            return begin.step
         assert handover.restored is not None
         caller = find_caller()
         key = caller.key  # the script asks in another place than it restores, and maybe outside its loops
-        saved = [StageKey(*fields) for fields, _ in handover.restored]
         index, _ = self._find(caller, [replace(each, place=key.place, loops=key.loops and each.loops) for each in saved], saved)
         return 0 if index is None else handover.restored[index][1]
 
     def read_unfinished(self) -> list[SavedStage]:
-        """Return the stages of the state to resume from, or none if its last one has finished. Raises StateError."""
+        """Return the restored stages that are still to come, or none if the last one has finished. Raises StateError."""
+        stages, last = self._peek()
+        return [] if self._has_finished(stages[last].key) else stages[max(self._handover.used, default=UNSAVED) + 1 :]
+
+    def skip(self, key: StageKey) -> None:
+        """Pass over the restored stage with this key. Later snapshots still hold its state. Raises StateError."""
+        for index, saved in enumerate(self.read_keys()):
+            if saved == key and index not in self._handover.used:
+                self._handover.used.append(index)
+                self._write(self._handover.outcome)
+                return
+
+    def read_keys(self) -> list[StageKey]:
+        """Return those of the restored stages. Raises StateError."""
+        if self._handover.restored is None and self._environment.restore:
+            self._remember(self._peek()[0])
+        return [StageKey(*fields) for fields, _ in self._handover.restored or ()]
+
+    def _peek(self) -> tuple[list[SavedStage], int]:
         assert self._environment.restore is not None
         state = self._read_restored(self._environment.restore)
-        stages, last = unpack(state.step, state.shared, self._find_own(state))
-        return [] if self._has_finished(stages[last].key) else stages
+        return unpack(state.step, state.shared, self._find_own(state))
 
     @contextlib.contextmanager
     def begin(self, parts: Mapping[str, Any], elastic: bool) -> Iterator[SavedStage | None]:
@@ -159,8 +192,6 @@ class Stages:
         if self.is_replayed and self._is_resized:
             self._all = [stage.loaded() for stage in self._all]
         self._restored, self._saved_last = None, True
-        if self._environment.shm and self._environment.restore and self._environment.restore.staged:
-            release(self._environment.shm)
         if self._all and self._all[self._current].finished:
             self._say(EventReason.LOOP_STARTS_OVER, TRAINS_AGAIN)
 
@@ -184,6 +215,18 @@ class Stages:
                 note_finished(shm, self.caller.key)
         handover.step, self._all, self._saved_last = job_steps, [], True
         self._write(Outcome.STOPPED if stopped else Outcome.FINISHED)
+
+    def abandon(self, job_steps: int, snapshot: int, agreed: int | None) -> None:
+        """End the current stage, although its training goes on. ``snapshot``: the job's step of its newest one, or 0."""
+        handover = self._handover
+        if not self._all:
+            return
+        if snapshot:
+            handover.fallback, handover.snapshot, handover.agreed = snapshot, snapshot, agreed
+        elif not self.restored_steps:
+            handover.used[-1] = UNSAVED
+        handover.step, self._all, self._saved_last = job_steps, [], True
+        self._write(Outcome.FINISHED)
 
     def _find(self, caller: Caller, keys: list[StageKey], saved: list[StageKey]) -> tuple[int | None, bool]:
         """Return (the index that ``caller`` continues or None, whether that is a guess). ``keys`` stand for ``saved`` in comparisons."""

@@ -6,8 +6,8 @@ import re
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
+from keepstep.file_formats import is_whole
 from workers.files.checkpoint_rules import OwnCheckpoint
-from workers.files.formats import is_whole
 from workers.files.script_files import ScriptFiles
 
 TAIL_BYTES = 1024

@@ -21,12 +21,12 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from keepstep.client.file_paths import is_plain_path
+from keepstep.file_formats import is_whole
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.storage import read_small
 from workers.contract.group_spec import SAVED_PREFIX
 from workers.files.checkpoint_rules import OwnCheckpoint, find_gap, sort_newest_first
-from workers.files.formats import is_whole
 from workers.files.overwrites import MAX_SEARCHED, Say
 from workers.files.script_files import BACKUP, KEPT, OUTSIDE, SCRIPT_TOPS, ScriptFiles, show_name
 from workers.files.tree import Changed, Tick, is_below

@@ -51,6 +51,7 @@ class TensorFlow:
 
     def __init__(self, strategy: str | None, devices: int | None) -> None:
         self.strategy: Any = None
+        self.unrestored: list[str] = []  # how parts differ from their saved state, although they have all their weights
         self._optimizers: list[Any] = []
         self._iterations: list[int] = []  # iterations of each optimizer after the last step
         self._mismatch: StateError | None = None  # the state belongs to a later fit, and is only partly restored
@@ -103,6 +104,7 @@ class TensorFlow:
         early = first and own.attached.get("fit", {}).get("past")
         shared, own.parts = loaded(shared), loaded(own.parts)  # ``reapply`` may come after the snapshot is gone
         self._restored, self._mismatch = (shared, own), None
+        self.unrestored = []
         restored = {}
         for name, part in sorted(parts.items(), key=lambda item: is_optimizer(item[1])):  # a model builds its optimizer
             state = own.parts[name]
@@ -124,9 +126,13 @@ class TensorFlow:
         if self._restored is not None:
             self.apply(parts, *self._restored)
 
-    def step_finished(self) -> None:
+    def check_restored(self) -> None:
+        """Raise StateError if the saved state has turned out to be that of another model."""
         if self._mismatch is not None:
             raise self._mismatch
+
+    def step_finished(self) -> None:
+        self.check_restored()
         self._restored = None
         self._iterations = self._counted()
 
@@ -201,7 +207,9 @@ class TensorFlow:
                 _print_once(OTHER_DEVICES.format(before=len(values), now=len(replicas)))
             for replica, value in spread(variable, replicas, values):
                 _write(replica, value)
-        if odd:
+        if odd and self.is_unasked and all(path in state or path.startswith(OPTIMIZER) for path in variables):
+            self.unrestored.append(f"{name} differs in {odd[0]}")
+        elif odd:
             raise StateError(
                 f"restore: {name} has {len(variables)} variables, but the saved state has {len(state)}. The first difference is {odd[0]}. "
                 "Build the model the same way, with an Input or model.build, before run.restore"

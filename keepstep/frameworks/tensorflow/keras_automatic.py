@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import tensorflow as tf
 
 import keepstep.run
 from keepstep.accelerators.presence import require_gpus
 from keepstep.frameworks.tensorflow.adapter import TensorFlow, is_optimizer
+from keepstep.frameworks.tensorflow.keras_backup import fit_with_backups
 from keepstep.frameworks.tensorflow.keras_call import FitCall
+from keepstep.frameworks.trainers.stepping_down import StepDown
 from keepstep.keras import KeepStep
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import StateError, flatten
@@ -23,6 +28,12 @@ _OTHER_LENGTH = (
     "This fit has epochs={now}, but had epochs={before} before the restart. KeepStep resumes after epoch {epoch}. "
     "If your script subtracts finished epochs itself, it now trains too few: pass initial_epoch instead"
 )
+_PARTLY_RESTORED = (
+    "The restart has restored the model's weights, but not its optimizer or the variables that it creates later ({}). "
+    "Training goes on, and these start over. Create all variables before the first fit"
+)
+_STEP_DOWN = "step_down"  # in the memory of a stage, which may have many fits
+_abandoned: WeakKeyDictionary[Any, tuple[StepDown, str, str]] = WeakKeyDictionary()  # by model, with reason and remedy
 
 
 class _RunningTensorFlow(TensorFlow):
@@ -53,10 +64,11 @@ def fit_with_snapshots(call: FitCall) -> Any:
     main = getattr(model, "optimizer", None)
     optimizers = {f"model_{name}": value for name, value in vars(model).items() if is_optimizer(value) and value is not main}
     callback = _AutomaticKeepStep(run, **optimizers)
-    if callback.begins_stage(model):
-        run._session.end_stage()
-        if run.steps:
-            call.create_variables()
+    if model not in _abandoned and callback.begins_stage(model):
+        _prepare_stage(run, call)
+    if model in _abandoned:
+        step_down, reason, remedy = _abandoned[model]
+        return fit_with_backups(call, ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, reason, remedy), step_down.announce)
     adapter.is_unasked = True
     try:
         history = call.run(callbacks=[*call.callbacks, callback])
@@ -70,10 +82,39 @@ def fit_with_snapshots(call: FitCall) -> Any:
     return history
 
 
+def _prepare_stage(run: keepstep.run.Run, call: FitCall) -> None:
+    run._session.end_stage()
+    step_down = run._session.stage.memory[_STEP_DOWN] = StepDown()
+    if (earlier := step_down.recall()) and step_down.repeat(earlier, has_checkpoint=False):
+        _abandoned[call.model] = step_down, earlier.reason, earlier.remedy
+    elif run.steps:
+        call.create_variables()
+
+
 class _AutomaticKeepStep(KeepStep):
     is_automatic = True
+    _step_down: StepDown
+
+    def _guard(self) -> AbstractContextManager[None]:
+        if self._run.world_size > 1:  # workers have no way to tell each other
+            return nullcontext()
+        self._step_down = self._run._session.stage.memory[_STEP_DOWN]
+        return self._step_down.guard(self._run._session, self._fall_back)
+
+    def _fall_back(self, reason: str, remedy: str) -> None:
+        _abandoned[self.model] = self._step_down, reason, remedy
+        self._ending.close()
+        self._list.callbacks = self._all[1:-1]
+        self._step_down.announce(ProtectionReport(ProtectionLevel.NONE, reason, remedy))
+
+    def _restore(self) -> bool:
+        with self._guard():
+            return super()._restore()
+        return False
 
     def on_train_begin(self, logs: Any = None) -> None:
+        if self.model in _abandoned:  # Keras is still going through its old list of callbacks
+            return
         super().on_train_begin(logs)
         self._run._session.take_script()  # this fit may continue the stage of the last one
         self._is_first_batch = True
@@ -85,5 +126,22 @@ class _AutomaticKeepStep(KeepStep):
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
         if self._is_first_batch:  # it may have created variables
             self._is_first_batch = False
-            self._run._session.stage.accept_changes()
-        super().on_train_batch_end(batch, logs)
+            self._accept_variables()
+        with self._guard():
+            super().on_train_batch_end(batch, logs)
+
+    def _accept_variables(self) -> None:
+        session = self._run._session
+        assert isinstance(session.framework, TensorFlow)
+        session.framework.check_restored()
+        session.stage.accept_changes()
+        for difference in session.framework.unrestored:
+            session.warn(EventReason.STATE_CHANGED, difference, _PARTLY_RESTORED.format(difference))
+
+    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+        with self._guard():
+            super().on_epoch_end(epoch, logs)
+
+    def on_train_end(self, logs: Any = None) -> None:
+        with self._guard():
+            super().on_train_end(logs)

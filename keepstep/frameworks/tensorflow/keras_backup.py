@@ -12,6 +12,7 @@ import shutil
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from keepstep.protocol.notes import leave_note
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.protection import step_down
+from keepstep.rank.rivals import AMBIGUOUS, has_twin
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import StateError
 from keepstep.stages.caller import find_caller
@@ -33,14 +35,17 @@ _INEXACT = "A restart resumes after a saved epoch, but the order of the data, ra
 _fits: Counter[str] = Counter()  # by place in the script
 
 
-def fit_with_backups(call: FitCall, obstacle: ProtectionReport) -> Any:
+def fit_with_backups(call: FitCall, obstacle: ProtectionReport, announce: Callable[[ProtectionReport], None] = step_down) -> Any:
     """Step down because of ``obstacle``, and return the result of the fit."""
     root = os.environ.get("KEEPSTEP_CHECKPOINT_DIR")
     if not root or read_environment().place.world_size > 1 or _fits.total() >= MAX_FITS:
         reason = f"{obstacle.reason}. It backs up only the first {MAX_FITS} fits of a job with one rank"
-        step_down(ProtectionReport(ProtectionLevel.NONE, reason, obstacle.remedy))
+        announce(ProtectionReport(ProtectionLevel.NONE, reason, obstacle.remedy))
         return call.run()
-    step_down(replace(obstacle, reason=f"{obstacle.reason}. {_INEXACT}"))
+    if has_twin():
+        announce(ProtectionReport(ProtectionLevel.NONE, f"{obstacle.reason}. {AMBIGUOUS}", obstacle.remedy))
+        return call.run()
+    announce(replace(obstacle, reason=f"{obstacle.reason}. {_INEXACT}"))
     return _FitBackups(call, Path(root, "keras-backups", _name_fit(call))).fit()
 
 

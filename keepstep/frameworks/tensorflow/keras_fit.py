@@ -8,8 +8,8 @@ from __future__ import annotations
 import inspect
 import os
 import sys
-import threading
 from contextlib import ExitStack
+from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any
 
@@ -17,16 +17,18 @@ from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.site.sitecustomize import CALLBACKS_VARIABLE
 from keepstep.frameworks.tensorflow.keras_backup import fit_with_backups, tolerate_torn_backup
 from keepstep.frameworks.tensorflow.keras_call import FitCall
+from keepstep.frameworks.trainers.automatic import find_script_run, is_left_to_script, step_aside_in_thread
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.tensorflow import FIT, LEGACY_RESUME, RESUME
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.claim import find_other_launcher
+from keepstep.rank.claim import RIVAL, find_other_launcher
 from keepstep.rank.protection import step_down
+from keepstep.rank.rivals import claim_for_trainer
 
 _ADD_CALLBACK = "Call keepstep.start(), use run.strategy, and add the callback keepstep.keras.KeepStep"
 _TESTED_VERSION = "Use TensorFlow from 2.18 with Keras from 3.5"
-_running = threading.Lock()  # a fit inside a callback belongs to the step of the outer one
+_is_fitting = ContextVar("is_fitting", default=False)  # a fit inside a callback belongs to the step of the outer one
 _backed_up = partial(ProtectionReport, ProtectionLevel.OWN_CHECKPOINTS)
 _unprotected = partial(ProtectionReport, ProtectionLevel.NONE)
 
@@ -43,53 +45,44 @@ def _fit(package: Any, fit: Any, model: Any, /, *args: Any, **options: Any) -> A
         bound = inspect.signature(fit).bind(model, *args, **options)
     except TypeError:
         bound = None  # Keras reports it
-    if bound is None or not _running.acquire(blocking=False):
+    if bound is None or _is_fitting.get():
         return fit(model, *args, **options)
+    _is_fitting.set(True)
     try:
         bound.apply_defaults()
         return _protect(FitCall(package, fit, model, dict(list(bound.arguments.items())[1:])))
     finally:
-        _running.release()
+        _is_fitting.set(False)
 
 
 def _protect(call: FitCall) -> Any:
     if ours := [callback for callback in call.callbacks if is_a(callback, "keepstep.keras.KeepStep")]:
         obstacle = _find_model_obstacle(call)
         return call.run() if obstacle is None else ours[0].fit_without_snapshots(call, obstacle)
-    if not os.environ.get("KEEPSTEP_SHM") or os.environ.get(CALLBACKS_VARIABLE) == "0" or _is_left_to_script():
+    if not os.environ.get("KEEPSTEP_SHM") or os.environ.get(CALLBACKS_VARIABLE) == "0" or is_left_to_script(is_keras=True):
         return call.run()
     with ExitStack() as undo:
         for callback in call.callbacks_of("BackupAndRestore"):
             undo.enter_context(FIT.wrap(callback, on_train_begin=tolerate_torn_backup))
+        if step_aside_in_thread():
+            return call.run()
         if obstacle := _find_process_obstacle(call):
             step_down(_backed_up(obstacle.reason, obstacle.remedy) if call.callbacks_of("BackupAndRestore") else obstacle)
             return call.run()
         if obstacle := _find_model_obstacle(call) or _find_state_obstacle(call):
             return fit_with_backups(call, obstacle)
+        if not claim_for_trainer(read_environment()):
+            return fit_with_backups(call, _backed_up(RIVAL.reason, RIVAL.remedy))
         from keepstep.frameworks.tensorflow.keras_automatic import fit_with_snapshots
 
         return fit_with_snapshots(call)
 
 
-def _script_run() -> Any:
-    return getattr(sys.modules.get("keepstep.run"), "started_by_script", None)
-
-
-def _is_left_to_script() -> bool:
-    """Return whether the script's own calls or its own callback lead the current stage."""
-    if (run := _script_run()) is None:
-        return False
-    stage = run._session.stage
-    return bool(stage.restored or stage.stepped) and not getattr(stage.memory.get("fits"), "is_automatic", False)
-
-
 def _find_process_obstacle(call: FitCall) -> ProtectionReport | None:
     """Return why KeepStep can add no callback at all."""
     environment = read_environment()
-    if environment.role or (environment.place.world_size > 1 and _script_run() is None):
+    if environment.role or (environment.place.world_size > 1 and find_script_run() is None):
         return _unprotected("This fit runs on several ranks, and the script connects them itself", _ADD_CALLBACK)
-    if threading.current_thread() is not threading.main_thread():
-        return _unprotected("This fit runs in a thread", "Train in the main thread")
     if isinstance(call.arguments["callbacks"], call.package.callbacks.CallbackList):
         return _unprotected("This fit has its own CallbackList", "Pass the callbacks as a list")
     return find_other_launcher(environment)

@@ -5,11 +5,14 @@ The hooks run in the middle of the library's import, so they import our callback
 
 from __future__ import annotations
 
+import sys
+import threading
 from typing import Any
 from weakref import WeakSet
 
 from keepstep.patches.lightning import ADD_CALLBACK
 
+IS_AUTOMATIC = "is_automatic"  # in the memory of a stage: a callback that KeepStep has added to Keras began it
 _HOLDS_TRAINER = "holds_trainer"  # name of the attached state
 _added: WeakSet[Any] = WeakSet()
 _fitting: list[Any] = []  # the Lightning trainer that is inside ``fit``
@@ -29,6 +32,10 @@ def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) ->
     from keepstep.lightning import KeepStep
     from keepstep.rank.protection import leave_trainer
 
+    is_asked = any(isinstance(callback, KeepStep) and not is_added(callback) for callback in trainer.callbacks)
+    if not is_asked and step_aside_in_thread():
+        trainer.callbacks = [callback for callback in trainer.callbacks if not isinstance(callback, KeepStep)]
+        return fit(trainer, *args, **options)
     if _fitting:  # a fit inside another one is part of that one's step
         return fit(trainer, *args, **options)
     trainer.callbacks = with_one(KeepStep, trainer.callbacks)  # Lightning replaces it if configure_callbacks returns one
@@ -46,13 +53,32 @@ def is_added(callback: Any) -> bool:
     return callback in _added
 
 
-def is_left_to_script() -> bool:
-    """Return whether the script makes KeepStep's calls itself around the training that is about to begin. Then add no callback."""
-    from keepstep.run import started_by_script as run
+def step_aside_in_thread() -> bool:
+    """Return whether this is not the main thread, and tell the job so. After a restart, another thread could get its state."""
+    from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+    from keepstep.rank.protection import step_aside
 
-    if run is None:
+    if threading.current_thread() is threading.main_thread():
+        return False
+    if not has_script_restored():
+        step_aside(ProtectionReport(ProtectionLevel.NONE, "This training runs in a thread", "Train in the main thread"))
+    return True
+
+
+def find_script_run() -> Any:
+    """Return the result of ``keepstep.start``, if the script has called that."""
+    return getattr(sys.modules.get("keepstep.run"), "started_by_script", None)
+
+
+def is_left_to_script(is_keras: bool = False) -> bool:
+    """Return whether the script makes KeepStep's calls itself around the training that is about to begin. Then add no callback."""
+    if (run := find_script_run()) is None:
         return False
     stage = run._session.stage
+    if stage.memory.get(IS_AUTOMATIC):
+        return False
+    if is_keras:  # its fits join the current stage, and a script needs keepstep.start for its strategy alone
+        return bool(stage.restored or stage.stepped)
     if not stage.restored:  # one of its callbacks may restore, or count steps
         return run._session.environment.framework not in ("transformers", "lightning")
     if "data_position" in stage.parts and "trainer" in stage.parts:  # an earlier training with our callback
@@ -62,6 +88,12 @@ def is_left_to_script() -> bool:
         return True
     del stage.attached[_HOLDS_TRAINER]
     return False
+
+
+def has_script_restored() -> bool:
+    """Return whether the script's own ``run.restore`` protects the current training."""
+    run = find_script_run()
+    return run is not None and run._session.stage.restored and is_left_to_script()
 
 
 def with_one(kind: type, callbacks: list[Any]) -> list[Any]:

@@ -21,11 +21,14 @@ from keepstep.frameworks.trackers.identity import is_restart
 from keepstep.frameworks.trackers.lightning_csv import LogPositions, log_positions, rewind_logs
 from keepstep.frameworks.trainers.lightning_files import is_intact
 from keepstep.frameworks.trainers.lightning_names import FINDERS, callback_class
-from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported, next_training_key
+from keepstep.frameworks.trainers.stepping_down import StepDown
+from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported
 from keepstep.patches.lightning import OWN_RESUME, SEARCH
 from keepstep.patches.patch import PatchMismatch
+from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.rank.protection import step_down
+from keepstep.rank.claim import is_worker
+from keepstep.rank.rivals import AMBIGUOUS, has_twin
 
 
 @dataclass
@@ -42,22 +45,41 @@ class CheckpointFit:
 
     def __init__(self, trainer: Any, patches: TrainerPatches) -> None:
         self.refusal: Unsupported | None = None  # None until it takes over
-        self._trainer, self._patches, self._key = trainer, patches, next_training_key()
+        self.step_down = StepDown()
+        self._trainer, self._patches, self._key = trainer, patches, self.step_down.key
         self._resumed: WrittenCheckpoint | None = None
         self._recent: list[WrittenCheckpoint] = []  # since the last batch began
         self._reads = 0  # of checkpoints, by Lightning
         self._is_announced = False
         self._obstacle: tuple[str, str] | None = None  # why a restart would start over, and the remedy
-        if is_restart() and (written := trainer.strategy.broadcast([each for each in _read_journal() if each.fit == self._key])):
+        if is_restart():
+            self._take_over_again()
+
+    def _take_over_again(self) -> None:
+        written = [] if has_twin() else [each for each in _read_journal() if each.fit == self._key]
+        earlier, written = self._trainer.strategy.broadcast((self.step_down.recall(), written))
+        newest = self._find_loadable(written)
+        if earlier and self.step_down.repeat(earlier, has_checkpoint=newest is not None):
+            self.take_over(Unsupported(earlier.reason, earlier.remedy))
+        elif written and not earlier:
             self.take_over(Unsupported(*written[-1].refusal))
-            self._resume_newest(written)
-            self.announce()
+        else:
+            return
+        if newest:
+            self._resumed, self._obstacle = newest, None
+            self._patches.wrap(OWN_RESUME, self._trainer._checkpoint_connector, resume_start=partial(self._read_checkpoint, newest))
+        elif written:
+            self._obstacle = f"Not all ranks can read its checkpoint {written[-1].path}", "Keep checkpoints on a shared file system"
+        self.announce()
 
     def take_over(self, refusal: Unsupported) -> None:
         self.refusal = refusal
         for callback in self._trainer.callbacks:
             if any(callback_class(callback, name) for name in FINDERS):
                 self._patches.wrap(SEARCH, callback, on_fit_start=self._search)
+        if is_worker() or has_twin():
+            self._obstacle = AMBIGUOUS, refusal.remedy
+            return
         try:
             OWN_RESUME.check(Trainer=self._trainer)
         except PatchMismatch as mismatch:
@@ -74,9 +96,9 @@ class CheckpointFit:
         self._is_announced = True
         if self._obstacle:
             obstacle, remedy = self._obstacle
-            step_down(ProtectionReport(ProtectionLevel.NONE, f"{self.refusal.reason}. {obstacle}", remedy))
+            self.step_down.announce(ProtectionReport(ProtectionLevel.NONE, f"{self.refusal.reason}. {obstacle}", remedy))
         else:
-            step_down(ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, self.refusal.reason, self.refusal.remedy))
+            self.step_down.announce(ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, self.refusal.reason, self.refusal.remedy))
 
     def _search(self, search: Any, *args: Any) -> None:
         counting = sys.modules.get("keepstep.frameworks.pytorch.counting")
@@ -93,15 +115,13 @@ class CheckpointFit:
             _record(checkpoint)
         self._recent.clear()
 
-    def _resume_newest(self, written: list[WrittenCheckpoint]) -> None:
-        """Give the fit the newest checkpoint that all ranks can load."""
+    def _find_loadable(self, written: list[WrittenCheckpoint]) -> WrittenCheckpoint | None:
+        """Return the newest checkpoint that all ranks can load."""
         trainer = self._trainer
         for checkpoint in reversed(written):
             if trainer.strategy.reduce_boolean_decision(_is_loadable(checkpoint.path, trainer.world_size)):
-                self._resumed, self._obstacle = checkpoint, None
-                self._patches.wrap(OWN_RESUME, trainer._checkpoint_connector, resume_start=partial(self._read_checkpoint, checkpoint))
-                return
-        self._obstacle = f"Not all ranks can read its checkpoint {written[-1].path}", "Keep checkpoints on a shared file system"
+                return checkpoint
+        return None
 
     def _read_checkpoint(self, checkpoint: WrittenCheckpoint, read: Any, path: Any = None, *args: Any, **options: Any) -> None:
         self._reads += 1
@@ -152,11 +172,13 @@ def _read_journal() -> list[WrittenCheckpoint]:
 
 
 def _record(checkpoint: WrittenCheckpoint) -> None:
+    import fcntl  # Windows lacks it, and only jobs get here
+
     journal = _journal_path()
     try:
-        others = [each for each in _read_journal() if each.path != checkpoint.path and ("://" in each.path or os.path.exists(each.path))]
-        draft = journal.with_suffix(".new")
-        draft.write_text(json.dumps([asdict(each) for each in (*others, checkpoint)]))
-        draft.replace(journal)
+        with NodeFiles(Path(os.environ["KEEPSTEP_SHM"])).journal_lock().open("w") as lock:
+            fcntl.lockf(lock, fcntl.LOCK_EX)
+            kept = [each for each in _read_journal() if each.path != checkpoint.path and ("://" in each.path or os.path.exists(each.path))]
+            write_whole(journal, json.dumps([asdict(each) for each in (*kept, checkpoint)]).encode())
     except OSError as error:
         print(f"keepstep: A restart will not find {checkpoint.path}, because KeepStep cannot write {journal}: {error}", file=sys.stderr)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from functools import partial
 from inspect import signature
 from pathlib import Path
@@ -23,15 +23,13 @@ from keepstep.frameworks.trainers.lightning_fallback import CheckpointFit
 from keepstep.frameworks.trainers.lightning_files import is_intact
 from keepstep.frameworks.trainers.lightning_names import FINDERS, callback_class
 from keepstep.frameworks.trainers.replay import idle_loaders, private_worker_seeds
-from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported, suggest_remedy
+from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported
 from keepstep.frameworks.trainers.training import Modes, Training, replaces_checkpoint
 from keepstep.patches.data import WORKER_SEEDS
 from keepstep.patches.lightning import FIT_LOOP
-from keepstep.patches.patch import PatchMismatch
 from keepstep.rank.progress import PROGRESS
 from keepstep.reasons import EventReason
-from keepstep.snapshot.admission import NoRoomForSnapshots
-from keepstep.snapshot.tree import StateError, is_torch
+from keepstep.snapshot.tree import is_torch
 
 _MODEL_PATHS = ("best_model_path", "kth_best_model_path", "last_model_path")  # in the state of a ModelCheckpoint
 
@@ -64,7 +62,8 @@ class SnapshotFit(Training):
         module = trainer.lightning_module
         unsupported = {name: self._has_callback(name) for name in FINDERS}
         unsupported["training_step(dataloader_iter)"] = "dataloader_iter" in signature(module.training_step).parameters
-        super().__init__(trainer.world_size, "Pass devices=<processes_per_node>, num_nodes=<nodes> and strategy='ddp'", unsupported)
+        remedy = "Pass devices=<processes_per_node>, num_nodes=<nodes> and strategy='ddp'"
+        super().__init__(trainer.world_size, remedy, unsupported, None if parts else fallback.step_down)
         self._parts, self._patches, self._fallback, self._is_scripts_own = parts, patches, fallback, is_scripts_own
         self._is_saving = False
         self._fetcher: Any = None
@@ -154,29 +153,17 @@ class SnapshotFit(Training):
             self.warn("what loaders copy from the data module's state", "They are built before it is restored. Use a fixed seed for them")
         self.track_attributes(found | self._parts)
         self._callback_states, self._is_saving = find_callback_states(trainer), True
-        with self._stepping_down():
-            self.restore(self._save, self._load, **found, **self._parts)
+        self.restore(self._save, self._load, **found, **self._parts)
+        if self._is_saving:
             positions = self.run._session.stage.attach("csv_logs", partial(log_positions, trainer))
             if positions and not SOURCES.is_foreign:
                 rewind_logs(trainer, positions)
 
-    def finish_step(self) -> None:
-        with self._stepping_down():
-            super().finish_step()
-
-    @contextmanager
-    def _stepping_down(self) -> Iterator[None]:
-        """Go on without snapshots if the trainer's objects don't fit into one, unless that would abandon a saved state."""
-        try:
-            yield
-        except (StateError, PatchMismatch) as error:
-            if self._parts or isinstance(error, NoRoomForSnapshots) or not self.run._session.abandon_stage():
-                raise
-            self._is_saving = self.updated = False
-            self._callback_states = {}
-            reason = f"KeepStep cannot save the trainer's state ({error})"
-            self._fallback.take_over(Unsupported(reason, suggest_remedy(error)))
-            self._fallback.announce()
+    def fall_back(self, reason: str, remedy: str) -> None:
+        self._is_saving = False
+        self._callback_states = {}
+        self._fallback.take_over(Unsupported(reason, remedy))
+        self._fallback.announce()
 
     def _start_idle_loaders(self, begin: Any, fetcher: Any) -> None:
         self._patches.close()

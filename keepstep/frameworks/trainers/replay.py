@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 import sys
+import threading
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -266,8 +267,11 @@ def _patched_loaders(patch: Patch, **wrappers: Any) -> Iterator[None]:
 
 def idle_loaders() -> AbstractContextManager[Any]:
     """Make loaders yield nothing, and drop a state that they have loaded: our position counts from the start of the epoch."""
+    thread = threading.current_thread()
 
-    def idle(_: Any, loader: Any) -> Iterator[Any]:
+    def idle(start: Any, loader: Any) -> Any:
+        if threading.current_thread() is not thread:  # another training
+            return start(loader)
         if is_a(loader, LOADER):
             loader.next_iter_state = None
         return iter(())

@@ -23,7 +23,7 @@ from keepstep.position.draws import global_generators, has_drawn
 from keepstep.position.sources import LOADER, PREPARED, STREAM, holds_inexact_stream
 from keepstep.position.streams import ExactStream, can_seek, starts_over
 from keepstep.rank.progress import PROGRESS
-from keepstep.snapshot.tree import StateError, flatten
+from keepstep.snapshot.tree import CAPTURE_ERRORS, flatten
 
 Anchor = tuple[int, list[Any]]  # the number of batches before it, and the state of each worker's dataset; None if it has no samples
 Start = Callable[[Any], Iterator[Any]]  # a loader's ``__iter__``
@@ -140,6 +140,6 @@ def dataset_state(dataset: Any) -> Any:
     """Return a copy of the dataset's state, or None if no snapshot could hold it."""
     try:
         flatten(state := dataset.state_dict())
-    except StateError:
+    except CAPTURE_ERRORS:  # the script may never call that method
         return None
     return deepcopy(state)

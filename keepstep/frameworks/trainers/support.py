@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from keepstep.patches.patch import Patch, PatchMismatch
+from keepstep.patches.patch import Patch
 from keepstep.protocol.rank_config import read_environment
 from keepstep.snapshot.tree import StateError
 from keepstep.stages.caller import find_caller
@@ -25,13 +25,6 @@ def next_training_key() -> str:
 
 def in_job() -> bool:
     return read_environment().shm is not None
-
-
-def suggest_remedy(error: Exception) -> str:
-    """Return the remedy for an error that has prevented a trainer's first snapshot."""
-    if isinstance(error, PatchMismatch):
-        return "Use another version of that library, or the newest KeepStep"
-    return "Keep only tensors and plain values in it"
 
 
 class Unsupported(StateError):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from itertools import islice
 from numbers import Real
 from types import SimpleNamespace
@@ -19,9 +20,11 @@ from keepstep.frameworks.attributes.tracking import Attributes, by_class
 from keepstep.frameworks.pytorch.adapter import check_torch
 from keepstep.frameworks.pytorch.wrapping import ddp_modules
 from keepstep.frameworks.trainers.replay import DataPosition, warn_lost
+from keepstep.frameworks.trainers.stepping_down import StepDown
 from keepstep.frameworks.trainers.support import Unsupported
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.claim import find_other_launcher
+from keepstep.rank.claim import RIVAL, find_other_launcher
+from keepstep.rank.rivals import claim_for_trainer
 from keepstep.run import current_or_start
 from keepstep.snapshot.tree import StateError
 
@@ -51,7 +54,7 @@ def replaces_checkpoint(checkpoint: object) -> bool:
 
 
 def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
-    """Raise Unsupported if the trainer's ``world_size`` is not the job's, or if a value in ``unsupported`` is true."""
+    """Claim the rank. Raise Unsupported if that fails, if ``world_size`` is not the job's, or if a value in ``unsupported`` is true."""
     check_torch()
     if other := find_other_launcher(read_environment()):
         raise Unsupported(other.reason, other.remedy)
@@ -60,6 +63,8 @@ def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) 
         raise Unsupported(f"The job has {ranks} ranks, but the trainer uses {world_size}", remedy)
     if used := [name for name, value in unsupported.items() if value]:
         raise Unsupported(f"KeepStep cannot resume {used[0]} from a snapshot", f"Train without {used[0]}")
+    if not claim_for_trainer(read_environment()):
+        raise Unsupported(RIVAL.reason, RIVAL.remedy)
 
 
 class Modes:
@@ -79,8 +84,11 @@ class Modes:
 class Training:
     """One call of ``fit`` or ``train``: a stage. Set ``updated`` after each update, and add the losses of its batches to ``losses``."""
 
-    def __init__(self, world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
-        """Join the job. Raises Unsupported before it has changed anything: see ``check_support``."""
+    def __init__(self, world_size: int, remedy: str, unsupported: Mapping[str, Any], step_down: StepDown | None) -> None:
+        """Join the job. Raises Unsupported before it has changed anything: see ``check_support``.
+
+        ``step_down`` is None if the script has named parts, because the fallback would lose them."""
+        self._step_down = step_down
         check_support(world_size, remedy, unsupported)
         self.run = run = current_or_start("pytorch")
         if run._session.stage.restored and not run.steps and "trainer" not in run._session.stage.parts:
@@ -98,6 +106,13 @@ class Training:
     def owners(self) -> list[Any]:
         """Return the objects whose plain attributes are saved."""
         raise NotImplementedError
+
+    def fall_back(self, reason: str, remedy: str) -> None:
+        """Let the trainer go on without snapshots."""
+        raise NotImplementedError
+
+    def _guard(self) -> AbstractContextManager[None]:
+        return self._step_down.guard(self.run._session, self.fall_back) if self._step_down else nullcontext()
 
     def validate_first(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Call the validation that precedes training, except after a restart: a callback would take the untrained model for the best."""
@@ -120,9 +135,12 @@ class Training:
         if "elastic" in parts:
             raise StateError("KeepStep: the callback cannot resume with another number of ranks. Remove `elastic`, and keep that number")
         parts = {name: part for name, part in parts.items() if part is not None} | {"plain_attributes": self.attributes}
-        self.run.restore(trainer=SimpleNamespace(state_dict=save, load_state_dict=load), data_position=self.data, **parts)
+        with self._guard():
+            self.run.restore(trainer=SimpleNamespace(state_dict=save, load_state_dict=load), data_position=self.data, **parts)
         if _skipped and (checkpoint := _skipped.pop()) and not self.run.steps:
             raise StateError(_WRONGLY_SKIPPED.format(checkpoint))
+        if not self.run._session.stage.restored:
+            return
         self.run._session.stage.saves_attributes_of(self.owners())
         self._ddp = ddp_modules(parts).get("model", self._ddp)
         if (saved := self.run._session.stage.attach("syncs_buffers", lambda: self._syncs_buffers)) is not None:
@@ -135,7 +153,8 @@ class Training:
         # Validation clears this flag, which would look like an open accumulation window and delay the snapshot.
         self._syncs_buffers, self._ddp.require_forward_param_sync = self._ddp.require_forward_param_sync, True
         scores, self._scores = dict(islice(self._scores.items(), MAX_SCORES)), {}
-        self.run.step(**scores | ({"loss": sum(self.losses) / len(self.losses)} if self.losses else {}))
+        with self._guard():
+            self.run.step(**scores | ({"loss": sum(self.losses) / len(self.losses)} if self.losses else {}))
         if self.run.should_stop:
             self.run._session.save_last_step()
             raise SystemExit(0)  # the rest of the script would test or publish a half-trained model

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
-import sys
+import threading
 from contextlib import ExitStack
 from functools import cache, partial
 from typing import Any
 
-from keepstep.frameworks.trainers.automatic import is_left_to_script
+from keepstep.frameworks.arrays import is_a
+from keepstep.frameworks.trainers.automatic import has_script_restored, step_aside_in_thread
 from keepstep.frameworks.trainers.transformers_fallback import OwnCheckpoints, accept_own_output
 from keepstep.patches.transformers import ENTRY, OUTPUT_DIR
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
@@ -34,6 +35,9 @@ def install(module: Any) -> None:
 
 
 def _train(train: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **options: Any) -> Any:
+    is_asked = any(is_a(callback, "keepstep.transformers.KeepStep") for callback in trainer.callback_handler.callbacks)
+    if not is_asked and step_aside_in_thread():
+        return train(trainer, resume_from_checkpoint, *args, **options)
     with ExitStack() as call:
         if _is_new_training():
             _training.append(trainer)
@@ -74,12 +78,6 @@ def _fall_back_at_step(fallback: OwnCheckpoints, notify: Any, event: str, /, *ar
 
 def _notice_other_training(notify: Any, /, *args: Any, **options: Any) -> Any:
     control = notify(*args, **options)
-    if _is_new_training() and not has_script_restored():
+    if _is_new_training() and threading.current_thread() is threading.main_thread() and not has_script_restored():
         step_down(_OWN_TRAIN)
     return control
-
-
-def has_script_restored() -> bool:
-    """Return whether the script's own ``run.restore`` protects the current training."""
-    run = getattr(sys.modules.get("keepstep.run"), "started_by_script", None)
-    return run is not None and run._session.stage.restored and is_left_to_script()

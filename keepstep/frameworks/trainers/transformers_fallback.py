@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import struct
 from contextlib import ExitStack, suppress
 from functools import cache
 from hashlib import blake2b
@@ -20,10 +19,12 @@ from zipfile import is_zipfile
 import torch
 import torch.distributed as dist
 
-from keepstep.frameworks.trainers.support import next_training_key
+from keepstep import file_formats
+from keepstep.frameworks.trackers.identity import is_restart
+from keepstep.frameworks.trainers.stepping_down import StepDown
+from keepstep.frameworks.trainers.support import Unsupported
 from keepstep.patches.transformers import OWN_CHECKPOINTS
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.rank.protection import step_down
 from keepstep.stages.keys import stable_words
 
 _STATE_FILE = "trainer_state.json"  # the first rank writes it last
@@ -44,7 +45,8 @@ class OwnCheckpoints:
         self._trainer, self._call = trainer, call
         self._folder = Path(trainer.args.output_dir)
         self._is_search = getattr(trainer, "hp_search_backend", None) is not None
-        self._mark = _MARK + _digest(next_training_key())
+        self.step_down = StepDown()
+        self._mark = _MARK + _digest(self.step_down.key)
         self._earlier = _EarlierFolders(self._mark, self._folder)
 
     def choose(self, wanted: Any) -> Any:
@@ -54,10 +56,7 @@ class OwnCheckpoints:
         args = self._trainer.args
         found = _checkpoints(self._folder)
         own = [path for path in found if (path / self._mark).exists()]
-        elsewhere = [path for folder in self._earlier.paths for path in _checkpoints(Path(folder)) if (path / self._mark).exists()]
-        whole = {path.name: path for path in (*elsewhere, *own) if is_whole(path, args.process_index, args.world_size)}
-        if names := _common(list(whole), args.world_size):
-            newest = whole[max(names, key=lambda name: int(name.removeprefix("checkpoint-")))]
+        if newest := self._find_newest():
             if args.should_save:  # a finished training makes no step, so it never takes over
                 self._earlier.record()
             _accept_numbered_cpus()
@@ -67,13 +66,28 @@ class OwnCheckpoints:
             return next((str(path) for path in reversed(found) if path not in own), None)
         return wanted
 
+    def refuse_if_abandoned(self) -> None:
+        """Raise Unsupported if this training has given up snapshots before the restart. All ranks must call it."""
+        records = _gather(self.step_down.recall(), self._trainer.args.world_size) if is_restart() else []
+        earlier = next(filter(None, records), None)
+        if earlier and self.step_down.repeat(earlier, has_checkpoint=self._find_newest() is not None):
+            raise Unsupported(earlier.reason, earlier.remedy)
+
+    def _find_newest(self) -> Path | None:
+        """Return this training's newest checkpoint that is whole on all ranks."""
+        args, folders = self._trainer.args, (*map(Path, self._earlier.paths), self._folder)
+        own = [path for folder in folders for path in _checkpoints(folder) if (path / self._mark).exists()]
+        whole = {path.name: path for path in own if is_whole(path, args.process_index, args.world_size)}
+        names = set(whole).intersection(*_gather(list(whole), args.world_size))
+        return whole[max(names, key=lambda name: int(name.removeprefix("checkpoint-")))] if names else None
+
     def take_over(self) -> None:
         """Report the ``obstacle``, and mark the checkpoints from now on."""
         if self.obstacle is None:
             return
         report = self._report(*self.obstacle)
         self.obstacle = None
-        step_down(report)
+        self.step_down.announce(report)
         if self._trainer.args.should_save and not self._is_search:
             self._earlier.record()
             self._call.enter_context(OWN_CHECKPOINTS.wrap(self._trainer, save_model=self._save_model))
@@ -141,10 +155,6 @@ def _missing_setting(args: Any, max_steps: int) -> str:
     return ""
 
 
-def is_restart() -> bool:
-    return int(os.environ.get("KEEPSTEP_GENERATION") or 0) > 0 or int(os.environ.get("KEEPSTEP_ATTEMPT") or 1) > 1
-
-
 def _digest(value: object) -> str:
     return blake2b(ascii(value).encode(), digest_size=8).hexdigest()
 
@@ -155,13 +165,13 @@ def _checkpoints(folder: Path) -> list[Path]:
     return [by_step[step] for step in sorted(by_step)]
 
 
-def _common(names: list[str], ranks: int) -> list[str]:
-    """Return the names that all ranks have."""
+def _gather(value: Any, ranks: int) -> list[Any]:
+    """Return the values of all ranks."""
     if ranks == 1 or not dist.is_initialized():
-        return names
-    of_all = [names] * dist.get_world_size()
-    dist.all_gather_object(of_all, names)
-    return [name for name in names if all(name in each for each in of_all)]
+        return [value]
+    of_all = [value] * dist.get_world_size()
+    dist.all_gather_object(of_all, value)
+    return of_all
 
 
 @cache
@@ -177,17 +187,13 @@ def is_whole(folder: Path, rank: int, ranks: int) -> bool:
     try:
         json.loads((folder / _STATE_FILE).read_text())
         return all(map(is_zipfile, archives)) and all(map(_has_all_tensors, folder.glob("*.safetensors")))
-    except (OSError, ValueError, struct.error):
+    except (OSError, ValueError):
         return False
 
 
 def _has_all_tensors(path: Path) -> bool:
-    size = path.stat().st_size
     with path.open("rb") as file:
-        (header_bytes,) = struct.unpack("<Q", file.read(8))
-        header = json.loads(file.read(min(header_bytes, size)))
-        header.pop("__metadata__", None)
-        return all(file.tell() + tensor["data_offsets"][1] <= size for tensor in header.values())
+        return file_formats.is_whole(file, path.name) is not False
 
 
 def accept_own_output(initialize: Any, args: Any, /, *more: Any, **options: Any) -> None:

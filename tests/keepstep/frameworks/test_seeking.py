@@ -25,6 +25,11 @@ def test_a_restart_seeks(warm_trainers: Warm, shm: Path, tmp_path: Path, args: s
     assert reads_of_exact_restart(warm_trainers, shm, tmp_path, ranks, args, kills) < 250
 
 
+def test_a_trainer_goes_on_if_the_iterator_of_torchdata_does_not_fit(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
+    warm_trainers.run(shm, 1, "train_streams.py 2 lightning stateful held iterator", [0], CWD=str(tmp_path))
+    assert "cannot follow model.data" in note_texts(shm, "StateNotSaved")
+
+
 def test_a_prepared_loader_refuses_a_resize(warm_trainers: Warm, shm: Path, tmp_path: Path) -> None:
     warm_trainers.run(shm, 1, "train_streams.py 2 accelerate elastic", [0], CWD=str(tmp_path))
     assert "data is a DataLoaderShard" in note_texts(shm, "ResizeRefused")

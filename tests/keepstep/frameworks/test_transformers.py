@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ import pytest
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import notes
 from keepstep.protocol.status_page import StatusPage
+from tests.keepstep.local_runs import staged, store_checkpoint
 from tests.keepstep.warm import Warm
 
 pytestmark = pytest.mark.slow
@@ -127,6 +129,7 @@ def test_it_starts_over_without_a_whole_checkpoint_of_this_job(job: Job) -> None
         ("OwnLoop", "own_checkpoints", "has its own training loop"),
         ("OwnTrain", "none", "Call super().train()"),
         ("finder only_model", "none", "Set save_only_model=False"),
+        ("thread", "none", "runs in a thread"),
         ("projector", "own_checkpoints", "projector"),
         ("other_torch", "own_checkpoints", "has no torch._foreach_copy_"),
         ("other_deepspeed", "own_checkpoints", "has no Parameter.ds_tensor"),
@@ -136,6 +139,23 @@ def test_it_trains_on_and_names_the_obstacle(job: Job, option: str, level: str, 
     job.run(option)
     (report,) = [line for line in job.log.splitlines() if f"Protection: {level}" in line]
     assert words in report
+
+
+def test_after_a_late_failure_the_last_snapshot_serves_until_the_trainer_has_a_checkpoint(job: Job) -> None:
+    job.run("projector late kill:3")
+    assert "end at its step 2" in job.warnings()[-1]
+    assert first_step(job.run("projector late kill:7", after=2)) == 3
+    assert first_step(job.run("projector late", after=2)) == 7
+
+
+@exhaustive
+def test_a_checkpoint_stays_in_memory_for_later_stages_unless_a_snapshot_follows(job: Job) -> None:
+    job.run("projector late kill:3")
+    for step, stays in ((1, False), (2, True)):
+        shm, restore = staged(job.shm, store_checkpoint(job.shm, job.home / "storage", step, 1), step, 1)
+        resumed = Job(job.launcher, shm, job.home).run("projector late kill:3", KEEPSTEP_RESTORE=json.dumps(restore))
+        assert (first_step(resumed), NodeFiles(shm).held("staged").exists()) == (step + 1, stays)
+        shutil.rmtree(shm)
 
 
 def test_a_script_keeps_its_own_calls_around_a_trainer(job: Job) -> None:

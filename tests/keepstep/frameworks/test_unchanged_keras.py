@@ -75,3 +75,13 @@ def test_a_fit_without_snapshots_resumes_from_its_newest_whole_backup(train: Tra
     newest = max(tmp_path.glob("keras-backups/*-3-6-1/*/*.h5"))
     newest.write_bytes(newest.read_bytes()[:100])
     assert train(f"{package} at_once twice") == ([4, 5], alone)
+
+
+def test_a_fit_goes_on_if_its_state_changes_or_cannot_be_read(train: Train, shm: Path) -> None:
+    train("keras grow:1 kill:2")
+    epochs, result = train("keras odd:2", step=4)
+    assert (epochs, result is not None) == ([2], True)
+    for words in ("but not its optimizer", "end at its step 4"):
+        assert any(words in text for text in warnings(shm))
+    assert json.loads(NodeFiles(shm).protection(0).read_text())["level"] == "none"
+    assert newest_complete_step(shm, 1) == 4

@@ -28,6 +28,10 @@ def begin_epoch(epoch, logs):
     for fault, number in (("kill", signal.SIGKILL), ("stop", signal.SIGTERM)):
         if f"{fault}:{epoch}" in options:
             os.kill(os.getpid(), number)
+    if f"odd:{epoch}" in options:
+        model.optimizer._variables.append(object())
+    if f"grow:{epoch}" in options:
+        model.optimizer._variables.append(keras.Variable(0.0))
     print(f"epoch={epoch}", flush=True)
 
 

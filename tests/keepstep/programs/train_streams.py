@@ -12,11 +12,14 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import keepstep
+from keepstep.patches.data import STATEFUL_LOADER
 
 STEPS, LIBRARY, *OPTIONS = int(sys.argv[1]), *sys.argv[2:]
 ROWS, BATCH, WORKERS = 6001 if LIBRARY == "trl" else 601, 12, 2 if "workers" in OPTIONS else 0
 run = keepstep.start()
 torch.manual_seed(1)
+for kind in STATEFUL_LOADER.needs.keys() & OPTIONS:
+    STATEFUL_LOADER.needs[kind] += " renamed"
 
 
 def read(n):
@@ -142,7 +145,10 @@ def with_lightning(net):
 
     (module := Module()).net = net
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False, "enable_model_summary": False}
-    lightning.Trainer(max_steps=STEPS, callbacks=[KeepStep()], **quiet).fit(module, loader())
+    data = loader()
+    if "held" in OPTIONS:
+        module.data = data
+    lightning.Trainer(max_steps=STEPS, callbacks=[KeepStep()], **quiet).fit(module, data)
     return net
 
 

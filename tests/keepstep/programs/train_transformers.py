@@ -92,7 +92,8 @@ class OwnTrain(OwnLoop):
 
 class Projecting(torch.optim.SGD):
     def step(self, closure=None):
-        self.state[net.layers[0].weight]["projector"] = slice(2)
+        if "late" not in options or trainer.state.global_step >= 2:
+            self.state[net.layers[0].weight]["projector"] = slice(2)
         return super().step(closure)
 
 
@@ -106,6 +107,7 @@ if "other_version" in options:
     del TrainerState.best_global_step
 if "other_torch" in options:
     del torch._foreach_copy_
+torch.serialization.add_safe_globals([slice])
 set_seed(1)
 net, events = Net(), Events()
 if "other_deepspeed" in options:
@@ -144,6 +146,9 @@ if "rounds" in options:
         trainer.train()
         run.step()
     print("\nrounds=", run.job_steps)
+elif "thread" in options:
+    (thread := threading.Thread(target=trainer.train)).start()
+    thread.join()
 else:
     trainer.train(resume_from_checkpoint=checkpoint)
 logged = [entry.get(name) for entry in trainer.state.log_history for name in ("loss", "train_loss", "eval_loss", "epoch")]

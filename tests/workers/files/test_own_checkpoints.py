@@ -14,9 +14,9 @@ from pydantic import ValidationError
 from safetensors.numpy import save
 
 from keepstep.client.commands import add_arguments, words
+from keepstep.file_formats import is_whole
 from orchestrator.core.spec import JobSpec
 from workers.files.checkpoint_watch import FOLDER_SETTLES_S, STALE_S, CheckpointWatch
-from workers.files.formats import is_whole
 from workers.files.open_files import OpenFileLists
 from workers.files.own_checkpoints import Choice, OwnCheckpoints
 from workers.files.script_files import UNPACKED, ScriptFiles

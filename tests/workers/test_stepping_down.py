@@ -1,0 +1,139 @@
+"""Concurrent trainers, and those whose state cannot be saved, with real ranks, agents and coordinators."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.workers.local_agents import led_spec
+from tests.workers.local_group import coordinated
+from workers.contract.messages import GroupReport
+from workers.policy.group import Stage
+
+pytestmark = pytest.mark.slow
+exhaustive = pytest.mark.exhaustive
+
+TURNS = """
+import os, sys, time, pathlib
+name, generation = sys.argv[-1], int(os.environ["KEEPSTEP_GENERATION"])
+def wait(file):
+    while not os.path.exists(file):
+        time.sleep(0.01)
+def before_step(step):
+    print(step, end="", file=open(f"steps-{name}{generation}", "a"), flush=True)
+    if (name, step, generation) == ("a", 3, 0):
+        if "EARLY" not in os.environ:
+            pathlib.Path("go").touch()
+            wait("b-has-trained")
+        os.killpg(0, 9)
+    if (name, step, generation) == ("b", 3, 0):
+        pathlib.Path("b-has-trained").touch()
+        wait("never")
+if (name, generation) in (("b", 0), ("a", 1)):
+    wait("steps-b1" if generation else "go")
+"""
+SMALL_TRAINER = """
+import keepstep.run
+from keepstep.protocol.rank_config import read_environment
+from keepstep.rank.claim import RIVAL
+from keepstep.rank.protection import step_down
+from keepstep.rank.rivals import claim_for_trainer
+if claim_for_trainer(read_environment()) and (got := (run := keepstep.run.current_or_start("plain")).restore(state={"of": name})):
+    assert got.state["of"] == name
+    while run.steps < 5:
+        before_step(run.steps)
+        run.step()
+else:
+    step_down(RIVAL)
+    list(map(before_step, range(5)))
+"""
+HUGGING_FACE = """
+import torch, transformers
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        before_step(trainer.state.global_step)
+        return {"loss": super().forward(x).square().sum()}
+arguments = transformers.TrainingArguments(name, max_steps=5, save_steps=2, use_cpu=True, report_to=[])
+trainer = transformers.Trainer(Model(2, 1), arguments, train_dataset=[{"x": torch.ones(2)}] * 99)
+trainer.train()
+"""
+BOTH = "python train.py --name a & python train.py --name b & wait"
+LATE_OWNER = "(while [ -e go -a ! -e steps-b1 ]; do sleep 0.1; done; python train.py --name a) & python train.py --name b & wait"
+STAGES = """
+import os, sys, keepstep.run
+from keepstep.frameworks.trainers.stepping_down import StepDown
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+generation, run = int(os.environ["KEEPSTEP_GENERATION"]), keepstep.run.current_or_start("plain")
+def train(name):
+    way = StepDown()
+    fall_back = lambda *words: way.announce(ProtectionReport(ProtectionLevel.NONE, *words))
+    if (earlier := way.recall()) and way.repeat(earlier, has_checkpoint="OWN" in os.environ):
+        return fall_back(earlier.reason)
+    with way.guard(run._session, fall_back):
+        assert run.restore(state={"of": name}).state["of"] == name
+        for step in range(run.steps, 4):
+            print(step, end="", file=open(f"steps-{name}{generation}", "a"), flush=True)
+            if (name, step, generation) == ("c", 2, 0):
+                os.kill(os.getpid(), 9)
+            run.step(state={"of": slice(1) if f"{name}{step}" == os.environ["ODD"] else name})
+    if (name, generation) == (sys.argv[-1][-1], 0):
+        os.kill(os.getpid(), 9)
+list(map(train, sys.argv[-1]))  # all have the same place
+"""
+
+
+def read_steps(folder: Path) -> dict[str, str]:
+    """Return them by training and generation."""
+    return {path.name[-2:]: path.read_text() for path in folder.rglob("steps-*")}
+
+
+@pytest.fixture
+def run_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    async def run(script: str, command: str, **fields: Any) -> tuple[GroupReport, dict[str, str]]:
+        spec = led_spec(tmp_path, processes_per_node=1, snapshot_every_steps=1, command=("sh", "-c", command), **fields)
+        async with coordinated(spec, monkeypatch, script) as group:
+            await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, within=240)
+            return await group.coordinator.report(), read_steps(tmp_path)
+
+    return lambda *args, **fields: asyncio.run(run(*args, **fields))
+
+
+@pytest.mark.parametrize(
+    ("script", "command", "repeated"),
+    [
+        pytest.param(SMALL_TRAINER, LATE_OWNER, "01234", id="the owner starts late"),
+        pytest.param(SMALL_TRAINER, f"export EARLY=1; {BOTH}", "01234", id="the rival had not begun"),
+        pytest.param(SMALL_TRAINER, BOTH.replace("--name", "--devices"), "01234", id="equal keys", marks=exhaustive),
+        pytest.param(HUGGING_FACE, BOTH, "234", id="transformers", marks=exhaustive),
+    ],
+)
+def test_the_state_stays_with_its_trainer_if_the_other_one_comes_first(run_job: Any, script: str, command: str, repeated: str) -> None:
+    report, steps = run_job(TURNS + script, command)
+    assert (report.outcome, steps["a1"], steps["b1"]) == ("SUCCEEDED", "34", repeated), report.message
+    assert "at the same time" in report.protection.report.reason
+    assert any(event.reason == "StartedOver" for event in report.events) == (repeated == "01234")
+
+
+@exhaustive
+def test_a_second_trainer_is_refused_if_the_job_demands_snapshots(run_job: Any) -> None:
+    report, steps = run_job(TURNS + SMALL_TRAINER, BOTH, min_protection="snapshots")
+    assert (report.reason, list(steps)) == ("ProtectionTooLow", ["a0"])
+
+
+@pytest.mark.parametrize(
+    ("command", "repeated"),
+    [
+        ("ODD=b0 python train.py abc", {"c1": "23"}),
+        ("ODD=b2 OWN=1 python train.py abc", {"c1": "23"}),
+        pytest.param("ODD=b2 python train.py abc", {"b1": "2", "c1": "23"}, marks=exhaustive),
+        pytest.param("ODD=b2 OWN=1 python train.py ab", {}, marks=exhaustive),
+    ],
+)
+def test_the_other_stages_keep_their_state_if_one_cannot_be_saved(run_job: Any, command: str, repeated: dict[str, str]) -> None:
+    report, steps = run_job(STAGES, f"exec env {command}")
+    assert (report.outcome, report.generation) == ("SUCCEEDED", 1), report.message
+    assert {name: each for name, each in steps.items() if name.endswith("1")} == repeated
+    assert report.checkpoint_step
