@@ -50,6 +50,10 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
         except PatchMismatch as mismatch:
             fallback.take_over(Unsupported(describe_mismatch(trainer, mismatch), _UPGRADE))
 
+    def teardown(self, trainer: Any, module: Any, stage: str) -> None:
+        if stage == "fit":  # the script may keep or pickle this callback
+            self._fit = self._fallback = None
+
     def _is_scripts_own(self) -> bool:
         return is_added(self) and is_left_to_script()
 

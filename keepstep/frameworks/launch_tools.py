@@ -26,6 +26,7 @@ from keepstep.rank.claim import refuse_launcher
 from keepstep.rank.nested_launch import exclusive_launch, kill_rank, run_rank_process
 
 _USES_OUR_STORE = "TORCHELASTIC_USE_AGENT_STORE"
+_NO_LOG_FILES = "keepstep: KeepStep takes the place of torchrun, so --redirects, --tee and --log-dir have no effect. Use `keepstep logs`"
 _SAME_FAILURE_S = 5  # torchrun itself sends SIGKILL 30 s after the first failure
 
 
@@ -108,6 +109,8 @@ def _launch_agent(api: Any, original: Callable[..., Any], config: Any, entrypoin
     if _match_ranks(lambda: asked) is None:
         return _launch_all(api, config, partial(original, config, entrypoint, args, **options))
     rank = read_environment().place.rank
+    if rank == 0:  # torchrun keeps these options private, so we cannot tell whether they are set
+        print(_NO_LOG_FILES, file=sys.stderr, flush=True)
     if callable(entrypoint):
         os.environ.update(_launch_variables())
         with exclusive_launch():

@@ -342,6 +342,14 @@ class Wraps(Protocol):
 
 
 @runtime_checkable
+class HoldsParts(Protocol):
+    """Optional for an ``Adapter`` that keeps references to parts."""
+
+    def release_parts(self) -> None:
+        """Called after a trainer has finished. Hold no model or optimizer until the next ``begin``."""
+
+
+@runtime_checkable
 class WatchesOptimizers(Protocol):
     """Optional for an ``Adapter``."""
 

@@ -24,5 +24,5 @@ SEARCH = Patch("lightning.search", "tell the steps of a finder from those of the
 OWN_RESUME = Patch(
     "lightning.own_resume",
     "resume a fit from Lightning's newest checkpoint",
-    {"Trainer": "strategy.save_checkpoint _checkpoint_connector.resume_start _checkpoint_connector.restore"},
+    {"Trainer": "save_checkpoint strategy.save_checkpoint _checkpoint_connector.resume_start _checkpoint_connector.restore"},
 )

@@ -97,6 +97,8 @@ def leave_trainer() -> None:
     """Call it when ``fit`` or ``train`` has returned. A script without KeepStep's calls may then be silent for any time."""
     _stepped_aside.discard(threading.get_native_id())
     if session := _find_session():
+        if session.is_unasked:
+            session.release_parts()
         session.leave_trainer()
     if os.environ.get("KEEPSTEP_SHM"):
         with contextlib.suppress(OSError, ValueError):  # the job's files are gone

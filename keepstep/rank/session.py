@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from keepstep.compat import call_after_fork
-from keepstep.frameworks.registry import Adapter, Wraps
+from keepstep.frameworks.registry import Adapter, HoldsParts, Wraps
 from keepstep.frameworks.trackers.flushing import FLUSHERS, flush_trackers
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES
@@ -122,6 +122,8 @@ class Session:
             self._expects_plain_loop = False
             sys.modules[COUNTING].stop_counting()
         if not self.stage.restored:
+            if self._has_left_trainer:
+                self.reporter.set_phase(RankPhase.START)
             return
         self.snapshots.land()
         if not self.stage.weights.changed_since_step():
@@ -140,10 +142,24 @@ class Session:
         if counting := sys.modules.get(COUNTING):
             counting.count_steps()
 
+    def release_parts(self) -> None:
+        """End the stage of a trainer that has finished, so that the script can free its model and optimizer."""
+        if self.stage.stepped and self.snapshots.writer is not None:
+            self.snapshots.land()
+            self.snapshots.writer.pin_newest()
+        if self.stage.restored:
+            self.end_stage()
+            self.reporter.set_phase(RankPhase.EVAL)  # the script cannot announce its evaluation
+        if isinstance(self.framework, HoldsParts):
+            self.framework.release_parts()
+
     def leave_trainer(self) -> None:
+        """Raises SystemExit if SIGTERM came too late for the trainer's loop."""
         if self.is_unasked and self.reporter.board:
             self._has_left_trainer = True
             self.reporter.board.leave_trainer()
+            if self.stop.requested and self.stop.is_watched:
+                raise SystemExit(0)
         if self.is_unasked or "data_position" in self.stage.parts:  # else the trainer is part of the script's own stage
             self.expect_plain_loop()
 
@@ -300,8 +316,19 @@ class Session:
 
         sys.excepthook = mark_failed
         if self.environment.launched and threading.current_thread() is threading.main_thread():
-            self.stop.handle_sigterm()
+            self.stop.handle_sigterm(self._prepare_termination)
         call_after_fork(self._forget_in_child)
+
+    def _prepare_termination(self) -> bool:
+        """Return whether SIGTERM ends the process, because no loop would see the request. It may interrupt anything, so save nothing."""
+        if not self.stop.is_watched:
+            return True
+        if not (self.is_unasked and self._has_left_trainer):
+            return False
+        self.snapshots.land()
+        self._hand_over()  # a parent may go on with another training
+        self.reporter.set_phase(RankPhase.DONE)
+        return True
 
     def _forget_in_child(self) -> None:
         atexit.unregister(self.finish)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import time
+from collections.abc import Callable
 from types import FrameType
 
 from keepstep.rank.agreement import Agreement
@@ -28,19 +29,22 @@ class Stop:
         while not self.requested:
             time.sleep(0.05)
 
-    def handle_sigterm(self) -> None:
-        """Install the handler in front of the script's own. Call it in the main thread."""
+    def handle_sigterm(self, prepare_termination: Callable[[], bool]) -> None:
+        """Install the handler in front of the script's own. Call it in the main thread.
+
+        Without another handler, the signal ends the process if ``prepare_termination`` returns True."""
         previous = signal.getsignal(signal.SIGTERM)
         if previous is signal.SIG_IGN:
             return
 
         def on_sigterm(number: int, frame: FrameType | None) -> None:
+            is_only_handler = not callable(previous) and signal.getsignal(number) is on_sigterm  # a library's handler may call this one
+            if is_only_handler and prepare_termination():
+                signal.signal(number, signal.SIG_DFL)
+                signal.raise_signal(number)
             self.requested = True
             if callable(previous):
                 previous(number, frame)
-            elif not self.is_watched and signal.getsignal(number) is on_sigterm:  # else a library's handler has called this one
-                signal.signal(number, signal.SIG_DFL)
-                signal.raise_signal(number)
 
         def reset_in_child() -> None:  # otherwise SIGTERM could not end a forked child
             if signal.getsignal(signal.SIGTERM) is on_sigterm:

@@ -44,10 +44,12 @@ class Windows:
         self._hiding: list[str] = []  # engines, and optimizers and loaders from accelerate
         self._sharded: WeakSet[Any] = WeakSet()  # modules of either FSDP
         self._has_flat_gradients = False
+        self._is_recording = True
         register_optimizer_step_pre_hook(self._on_step_start)
         register_optimizer_step_post_hook(self._on_step)
 
     def begin(self, parts: dict[str, Any]) -> None:
+        self._is_recording = True
         self._hiding = [name for name, part in parts.items() if is_a(part, ACCELERATED, *PREPARED) or is_engine(uncompiled(part))]
         modules = (module for part in parts.values() if isinstance(part, Module) for module in part.modules())
         self._sharded = WeakSet(module for module in modules if isinstance(module, FSDPModule | FullyShardedDataParallel))
@@ -57,6 +59,11 @@ class Windows:
         for scaler in self._scalers:
             SKIPPED_UPDATES.check(GradScaler=scaler)
         self._scaled = [scaler._per_optimizer_states for scaler in self._scalers]
+
+    def release_optimizers(self) -> None:
+        """Hold none until the next ``begin``."""
+        self._is_recording = False
+        self._stepped, self._stepping = {}, {}
 
     @property
     def stepped(self) -> list[Optimizer]:
@@ -71,7 +78,8 @@ class Windows:
         self._step_started = True
 
     def _on_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        self._stepping[id(optimizer)] = optimizer
+        if self._is_recording:
+            self._stepping[id(optimizer)] = optimizer
 
     def step_finished(self) -> None:
         self._step_started = False

@@ -140,6 +140,10 @@ class Torch:
         if self.timing:
             self.timing.watch(parts)
 
+    def release_parts(self) -> None:
+        self.begin({})
+        self._windows.release_optimizers()
+
     def _find_wrappers(self, parts: dict[str, Any]) -> None:
         self._engines, self._flat, self._in_engines = {}, {}, set()
         try:

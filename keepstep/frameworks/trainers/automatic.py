@@ -29,6 +29,7 @@ def hook_lightning(module: Any) -> None:
 
 
 def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) -> Any:
+    from keepstep.frameworks.trainers.support import remove_patches
     from keepstep.lightning import KeepStep
     from keepstep.rank.protection import leave_trainer
 
@@ -45,6 +46,9 @@ def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) ->
     finally:
         _fitting.clear()
     leave_trainer()
+    if find_script_run() is None:
+        remove_patches(trainer)
+        trainer.callbacks = [callback for callback in trainer.callbacks if not (type(callback) is KeepStep and is_added(callback))]
     return result
 
 

@@ -10,7 +10,7 @@ import os
 import sys
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass
-from functools import partial
+from functools import cache, partial
 from inspect import signature
 from pathlib import Path
 from typing import Any
@@ -88,6 +88,7 @@ class CheckpointFit:
         if not any(map(_saves_training, self._trainer.checkpoint_callbacks)):
             self._obstacle = "The trainer saves no checkpoint to resume from", "Add a ModelCheckpoint without save_weights_only"
         self._patches.wrap(OWN_RESUME, self._trainer.strategy, save_checkpoint=self._write_checkpoint)
+        _watch_later_writes(self._trainer.__class__)
 
     def announce(self) -> None:
         """Lower the job's protection if the fallback has taken over, and record checkpoints from now on."""
@@ -140,11 +141,28 @@ class CheckpointFit:
         is_resumable = "optimizer_states" in checkpoint and trainer.state.fn == "fit" and not trainer.state.finished
         write(checkpoint, filepath, *args, **options)
         if self.refusal and self._is_announced and trainer.is_global_zero:
-            path = str(filepath) if "://" in str(filepath) else os.path.abspath(filepath)
+            path = _resolve_path(filepath)
             folders = {each.state_key: str(each.dirpath) for each in trainer.checkpoint_callbacks if getattr(each, "dirpath", None)}
             refusal = self.refusal.reason, self.refusal.remedy
             self._recent.append(WrittenCheckpoint(path, self._key if is_resumable else "", folders, log_positions(trainer), refusal))
             _record(self._recent[-1])
+
+
+@cache
+def _watch_later_writes(trainer_class: type) -> None:
+    """Keep a restart from taking a checkpoint that the script has overwritten after its fit."""
+
+    def save_checkpoint(save: Any, trainer: Any, filepath: Any, *args: Any, **options: Any) -> Any:
+        result = save(trainer, filepath, *args, **options)
+        if trainer.state.finished and trainer.is_global_zero:
+            _record(WrittenCheckpoint(_resolve_path(filepath), "", {}, log_positions(trainer), ("", "")))
+        return result
+
+    OWN_RESUME.wrap(trainer_class, save_checkpoint=save_checkpoint)
+
+
+def _resolve_path(path: Any) -> str:
+    return str(path) if "://" in str(path) else os.path.abspath(path)
 
 
 def _saves_training(callback: Any) -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import random
 import sys
-import threading
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -28,6 +27,7 @@ from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.frameworks.plain import is_generator, load_into, random_state, set_random_state, state_of
 from keepstep.frameworks.pytorch.device import CPU, device_random_state, set_device_random_state
 from keepstep.frameworks.trainers.seeking import Anchor, Seeker, dataset_state, has_position, lasting_dataset
+from keepstep.frameworks.trainers.support import limit_to_thread
 from keepstep.patches.data import PREPARED_LOADER, SKIP_BATCHES, STATEFUL_LOADER, WORKER_SEEDS
 from keepstep.patches.patch import Patch
 from keepstep.position.sources import DISPATCHER, LOADER, PREPARED
@@ -267,16 +267,13 @@ def _patched_loaders(patch: Patch, **wrappers: Any) -> Iterator[None]:
 
 def idle_loaders() -> AbstractContextManager[Any]:
     """Make loaders yield nothing, and drop a state that they have loaded: our position counts from the start of the epoch."""
-    thread = threading.current_thread()
 
     def idle(start: Any, loader: Any) -> Any:
-        if threading.current_thread() is not thread:  # another training
-            return start(loader)
         if is_a(loader, LOADER):
             loader.next_iter_state = None
         return iter(())
 
-    return _patched_loaders(SKIP_BATCHES, __iter__=idle)
+    return _patched_loaders(SKIP_BATCHES, __iter__=limit_to_thread(idle))
 
 
 def private_worker_seeds() -> AbstractContextManager[Any]:
@@ -289,7 +286,7 @@ def private_worker_seeds() -> AbstractContextManager[Any]:
         with WORKER_SEEDS.swap(loader, generator=generator):
             return start(loader)
 
-    return _patched_loaders(WORKER_SEEDS, _get_iterator=get_iterator)
+    return _patched_loaders(WORKER_SEEDS, _get_iterator=limit_to_thread(get_iterator))
 
 
 def warn_lost(run: Run, lost: str, remedy: str) -> None:

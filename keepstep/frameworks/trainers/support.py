@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -27,6 +28,22 @@ def in_job() -> bool:
     return read_environment().shm is not None
 
 
+def limit_to_thread(wrapper: Callable[..., Any]) -> Callable[..., Any]:
+    """Make the wrapper of a class's method act only in the calling thread. Another one may run another training."""
+    thread = threading.current_thread()
+
+    def call(original: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        return wrapper(original, *args, **options) if threading.current_thread() is thread else original(*args, **options)
+
+    return call
+
+
+def remove_patches(trainer: Any) -> None:
+    """Undo its ``TrainerPatches``. They cannot be pickled or copied."""
+    if patches := vars(trainer).pop("keepstep_patches", None):
+        patches.close()
+
+
 class Unsupported(StateError):
     """KeepStep cannot snapshot this training. A callback catches this and PatchMismatch, and calls ``step_down``."""
 
@@ -36,12 +53,11 @@ class Unsupported(StateError):
 
 
 class TrainerPatches(ExitStack):
-    """The wrappers of one training. They outlast it, for later evaluations, until the same trainer gets new ``TrainerPatches``."""
+    """The wrappers of one training. If the script has called ``keepstep.start``, they stay to announce later evaluations."""
 
     def __init__(self, trainer: Any) -> None:
         super().__init__()
-        if earlier := vars(trainer).get("keepstep_patches"):
-            earlier.close()
+        remove_patches(trainer)
         trainer.keepstep_patches = self
 
     def wrap(self, patch: Patch, owner: Any, /, **wrappers: Callable[..., Any]) -> None:

@@ -9,7 +9,8 @@ from functools import cache, partial
 from typing import Any
 
 from keepstep.frameworks.arrays import is_a
-from keepstep.frameworks.trainers.automatic import has_script_restored, step_aside_in_thread
+from keepstep.frameworks.trainers.automatic import find_script_run, has_script_restored, step_aside_in_thread
+from keepstep.frameworks.trainers.support import remove_patches
 from keepstep.frameworks.trainers.transformers_fallback import OwnCheckpoints, accept_own_output
 from keepstep.patches.transformers import ENTRY, OUTPUT_DIR
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
@@ -46,6 +47,8 @@ def _train(train: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: 
         result = train(trainer, resume_from_checkpoint, *args, **options)
     if not _training:
         leave_trainer()
+        if find_script_run() is None:
+            remove_patches(trainer)
     return result
 
 

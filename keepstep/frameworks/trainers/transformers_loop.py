@@ -18,7 +18,7 @@ from typing import Any, Protocol
 from transformers import trainer as library
 from transformers.trainer_utils import has_length
 
-from keepstep.frameworks.trainers.support import TrainerPatches
+from keepstep.frameworks.trainers.support import TrainerPatches, limit_to_thread
 from keepstep.patches.transformers import EPOCH_METHOD, LOOP
 
 
@@ -66,7 +66,7 @@ class TrainerLoop:
         self._wrap(library, skip_first_batches=self._skip_batches)
         innermost = EPOCH_METHOD if hasattr(library.Trainer, EPOCH_METHOD) else "_inner_training_loop"
         if getattr(library.Trainer, innermost).__module__ == library.__name__:
-            self._wrap(library.Trainer, **{innermost: self._note_library_code})
+            self._wrap(library.Trainer, **{innermost: limit_to_thread(self._note_library_code)})
         call.callback(self.release)
 
     def _wrap(self, owner: Any, **wrappers: Callable[..., Any]) -> None:
@@ -80,7 +80,7 @@ class TrainerLoop:
             self._hidden_steps, state.global_step = state.global_step, 0
             return state
 
-        self._until_fetch.enter_context(LOOP.wrap(library.TrainerState, load_from_json=load))
+        self._until_fetch.enter_context(LOOP.wrap(library.TrainerState, load_from_json=limit_to_thread(load)))
 
     def note_start(self) -> None:
         """Find out where the loop will start. Call it before the hooks for the start of training."""

@@ -135,6 +135,11 @@ def test_a_torn_checkpoint_and_those_of_other_jobs_and_fits_are_passed_over(job:
     assert job.run("iterator")[0]["batches="] == "12"
 
 
+def test_a_checkpoint_that_the_script_overwrites_after_its_fit_is_passed_over(job: Job) -> None:
+    job.run("iterator export")
+    assert job.run("iterator")[0]["batches="] == "9"
+
+
 def test_a_fit_that_saves_only_weights_says_that_it_would_start_over(job: Job) -> None:
     job.run("iterator weights_only kill:8")
     assert "Protection: none" in job.log

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
 from typing import Any
 
@@ -12,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.trainers.replay import DataPosition, private_worker_seeds
+from keepstep.frameworks.trainers.replay import DataPosition, idle_loaders, private_worker_seeds
 from keepstep.protocol.rank_config import read_environment
 from keepstep.run import Run
 
@@ -84,3 +85,13 @@ def test_the_same_batches_follow(make: Callable[[], Any], kill: tuple[int, int],
 def test_the_warning_comes_before_any_restart(make: Callable[[], Any], words: str, capsys: pytest.CaptureFixture[str]) -> None:
     read(make())
     assert words in capsys.readouterr().err
+
+
+def test_the_loaders_of_other_threads_work_as_they_do_alone() -> None:
+    def read() -> list[float]:
+        torch.manual_seed(0)
+        return [len(list(DataLoader(ROWS, **PERSISTENT))), torch.rand(()).item()]
+
+    alone = read()
+    with idle_loaders(), private_worker_seeds(), ThreadPoolExecutor(1) as pool:
+        assert pool.submit(read).result() == alone

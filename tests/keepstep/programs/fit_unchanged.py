@@ -51,3 +51,5 @@ for start in (0, 3) if "twice" in options else (0,):
     history = model.fit(x, x, 4, start + 3, 0, callbacks, validation_split=0.2, shuffle="random" in options, initial_epoch=start)
     losses += history.history["val_loss"]
 print("result=", losses, model.get_weights()[0].tolist(), flush=True)
+if "terminate" in options:
+    os.kill(os.getpid(), signal.SIGTERM)

@@ -167,6 +167,8 @@ def train():
     if "mismatch" in options:
         importlib.import_module("keepstep.patches.lightning").FIT_LOOP.needs["fit_loop"] += " renamed"
     trainer.fit(module, *loaders, ckpt_path="last" if "last" in options else None)
+    if "export" in options:
+        trainer.save_checkpoint(latest.best_model_path, weights_only=True)
     digest = hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in (*module.state_dict().values(), module.offset)))
     facts = trainer.global_step, trainer.max_epochs, getattr(module.backbone[1], "momentum", None)
     print("result=", digest.hexdigest(), facts, os.path.basename(best.best_model_path), os.path.exists(best.best_model_path))

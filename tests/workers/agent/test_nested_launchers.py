@@ -112,6 +112,7 @@ def test_a_tool_in_a_shell_script_goes_on_after_a_kill(tmp_path: Path, tool: str
     results, classes, logs = run_job(tmp_path, COUNTS, command=("bash", "-c", AROUND_TOOL.format(tool)), processes_per_node=ranks)
     assert (results, classes) == (expected, [FailureClass.INFRASTRUCTURE]), logs
     assert ("gave their launch tools different commands" in logs) == (ranks > 1)
+    assert ("--tee and --log-dir have no effect" in logs) == ("torch" in tool and len(expected) == ranks)
     assert ("Set resources.processes_per_node to 2" in logs) == (len(expected) > ranks)
 
 
