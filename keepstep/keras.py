@@ -132,6 +132,8 @@ class KeepStep(_Callback):
         """Return whether a fit of this model gets a state of its own. That of a new model does, such as in the next fold."""
         fits = _fits_of(self._run)
         if fits.restored:
+            if self._run._session.stages.is_automatic and model is not self._run._session.stage.parts.get("model"):
+                return True  # the number of such stages has a limit
             return model not in _trained or self._run._session.stage.memory[IS_AUTOMATIC] != self.is_automatic
         return not self._run._session.stage.restored
 

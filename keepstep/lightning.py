@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from keepstep.frameworks.trainers.automatic import is_added, is_left_to_script
+from keepstep.frameworks.trainers.hyperparameters import describe_lightning
 from keepstep.frameworks.trainers.lightning_fallback import CheckpointFit
 from keepstep.frameworks.trainers.lightning_names import callback_bases, describe_mismatch
 from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported, in_job
@@ -38,7 +39,7 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
         patches = TrainerPatches(trainer)
         if self._is_scripts_own():
             return
-        self._fallback = fallback = CheckpointFit(trainer, patches)
+        self._fallback = fallback = CheckpointFit(trainer, patches, describe_lightning(module, has_callback=not is_added(self)))
         if fallback.refusal:
             return
         try:

@@ -22,7 +22,7 @@ from keepstep.frameworks.pytorch.wrapping import unwrap
 from keepstep.frameworks.trainers.automatic import has_script_restored, is_left_to_script
 from keepstep.frameworks.trainers.replay import private_worker_seeds
 from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported, in_job
-from keepstep.frameworks.trainers.training import Training, check_support, has_saved_state, replaces_checkpoint
+from keepstep.frameworks.trainers.training import Training, check_support, expect_training, has_saved_state, replaces_checkpoint
 from keepstep.frameworks.trainers.transformers_entry import UPGRADE, install
 from keepstep.frameworks.trainers.transformers_fallback import OwnCheckpoints
 from keepstep.frameworks.trainers.transformers_loop import LoopPosition, TrainerLoop
@@ -84,11 +84,11 @@ def prepare_snapshots(trainer: Any, checkpoint: Any, fallback: OwnCheckpoints, c
         return control
 
     call.enter_context(LOOP.wrap(trainer.callback_handler, on_train_begin=begin_training))
-    if not has_saved_state():
+    if not has_saved_state(fallback.step_down.hyperparameters):
         return fallback.choose(checkpoint)
     output_dir = trainer.args.output_dir
     is_own = checkpoint is True or (checkpoint and Path(checkpoint).resolve().is_relative_to(Path(output_dir).resolve()))
-    if is_own and replaces_checkpoint(output_dir):
+    if is_own and replaces_checkpoint(output_dir, fallback.step_down.hyperparameters):
         return None
     loop.start_at_zero()
     return checkpoint
@@ -133,6 +133,7 @@ class _Train(Training):
         self.trainer, self._loop, self._fallback, self._call = trainer, loop, fallback, call
         self._parts = callback.parts if (callback := _own_callback(trainer)) else {}
         super().__init__(trainer.args.world_size, "", {}, None if self._parts else fallback.step_down)
+        expect_training(fallback.step_down.hyperparameters)
         self._resumed = False
         self._lost_best: str | None = None  # the best checkpoint, if it was missing at the restart
         self._shares_folder = False  # with a later training, which began before the restart

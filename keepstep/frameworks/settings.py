@@ -171,6 +171,10 @@ class Settings:
                     setattr(owner, key, new)
                 yield Change(f"{name}.{key}", old, new, "" if saved in (old, new) else KEPT.format(saved=shown(saved)))
 
+    @property
+    def changed_names(self) -> list[str]:
+        return [change.name for change in self._changes[:LISTED]]
+
     def events(self) -> list[tuple[EventReason, str]]:
         """Return what the job should report. Call it in the first step."""
         changes, self._changes, self._old = self._changes, [], {}

@@ -8,6 +8,7 @@ import os
 import sys
 import threading
 from dataclasses import asdict
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from keepstep.protocol.node_files import NodeFiles, write_whole
@@ -49,7 +50,13 @@ def step_down(report: ProtectionReport, has_abandoned: bool = False) -> None:
         session.release_script()
     with contextlib.suppress(OSError):  # the job's files are gone
         _stop_reporting(environment, report, has_abandoned)
-    print(f"keepstep: Protection: {report.level}. {report.text}", file=sys.stderr, flush=True)
+    _print_unless_repeated(f"keepstep: Protection: {report.level}. {report.text}")
+
+
+@lru_cache(maxsize=1)
+def _print_unless_repeated(text: str) -> None:
+    """A script may call ``fit`` thousands of times."""
+    print(text, file=sys.stderr, flush=True)
 
 
 def step_aside(report: ProtectionReport) -> None:

@@ -31,6 +31,7 @@ from keepstep.snapshot.admission import NoRoomForSnapshots
 from keepstep.snapshot.tree import CAPTURE_ERRORS, StateError, StateUnavailable
 from keepstep.snapshot.writer import SnapshotWriter
 from keepstep.stages.handover import release
+from keepstep.stages.hyperparameters import Hyperparameters
 from keepstep.stages.sequence import Stages
 from keepstep.stages.stage import LONGEST_WINDOW, Stage
 
@@ -138,6 +139,7 @@ class Session:
         self.end_stage()
         if self.stop.requested:
             raise SystemExit(0)
+        self.stages.upcoming = Hyperparameters()
         self.stop.is_watched = False
         if counting := sys.modules.get(COUNTING):
             counting.count_steps()
@@ -289,6 +291,8 @@ class Session:
             if self.reporter.board and self.reporter.metrics:
                 self.reporter.metrics.salvage()  # NaN in the last steps decides where a restart resumes
             self.snapshots.background.close()
+            if self.stages.is_automatic and self.stage.restored and self.environment.place.world_size == 1:
+                self._leave_failed_trial()
             return
         self.reporter.settle_metrics()
         saved, snapshots = True, self.snapshots
@@ -300,6 +304,15 @@ class Session:
         if saved or not self.stop.requested:
             self.reporter.set_phase(RankPhase.DONE)
         self.framework.close()
+
+    def _leave_failed_trial(self) -> None:
+        """Let the job's shell script go on with another training, as it would alone."""
+        if self.snapshots.writer is None:
+            return
+        newest = self.snapshots.writer.newest
+        self.stages.abandon(self.stage.job_steps, newest if newest > self.stages.job_steps else 0, self._close_writer())
+        if self.reporter.board:
+            self.reporter.board.leave_trainer()
 
     def fail(self) -> None:
         """Make ``finish`` save nothing, because the script failed."""

@@ -1,7 +1,8 @@
 """Recognizes a stage after a restart. PURE.
 
 The order of the stages is not enough, because scripts skip those whose output exists. So a stage is known by the command of its process,
-the place that calls ``run.restore``, and the values of the loops around that place. Order only decides between equal keys.
+the place that calls ``run.restore``, and the values of the loops around that place. A trainer adds its hyperparameters.
+Order only decides between equal keys.
 """
 
 from __future__ import annotations
@@ -9,6 +10,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+
+from keepstep.stages.hyperparameters import find_differences
 
 # Options and variables that a shell script fills in differently after a restart. They say where a stage runs, not what it trains.
 _CHANGING_NAME = re.compile(
@@ -31,6 +34,7 @@ class StageKey:
     program: str = ""  # the command up to its first option or number
     shell: str = ""  # the job's command, if that has started this process
     sources: str = ""  # "file:content" for each file on the way to the place, separated by spaces
+    hyperparameters: str = ""  # see ``Hyperparameters.hashes``
 
 
 def stable_words(words: Sequence[str]) -> list[str]:
@@ -64,10 +68,17 @@ def guess_stage(key: StageKey, saved: Sequence[StageKey], used: Collection[int])
     """Return the index of the next saved stage if only its command differs, as with ``--seed $RANDOM``. Else return None."""
     index = max(used, default=-1) + 1
     fits = index < len(saved) and (key.program, key.place, key.loops) == (saved[index].program, saved[index].place, saved[index].loops)
-    return index if fits else None
+    return index if fits and not find_differences(key.hyperparameters, saved[index].hyperparameters) else None
+
+
+def has_same_origin(key: StageKey, other: StageKey) -> bool:
+    """Return whether the same place in the same program has begun both stages, as in a search. Named stages have no place."""
+    return bool(key.place) and (key.program, key.place) == (other.program, other.place)
 
 
 def _is_same(now: StageKey, saved: StageKey) -> bool:
+    if find_differences(now.hyperparameters, saved.hyperparameters):
+        return False
     return (now.command, now.place, now.loops) == (saved.command, saved.place, saved.loops)
 
 

@@ -14,6 +14,7 @@ from keepstep.snapshot.saved_arrays import loaded
 from keepstep.stages.keys import StageKey
 
 STAGES = "keepstep:stages"
+HYPERPARAMETERS = "hyperparameters"  # the last field of a key is attached state, because release 0.2 reads no longer keys
 SOURCE_FOLDERS = "source_folders"  # attached to the state of ``start_from`` until its stage saves its own: see ``RestoreFrom``
 
 
@@ -41,7 +42,7 @@ def pack(stages: Sequence[SavedStage], current: int) -> tuple[dict[str, Any], di
     if len(stages) > 1:
         shared = shared | {STAGES: [None if i == current else stage.shared for i, stage in enumerate(stages)]}
     rows = [
-        ([*vars(stage.key).values()], stage.steps, stage.generators, stage.finished, None if i == current else stage.own.tree())
+        ([*vars(stage.key).values()][:-1], stage.steps, stage.generators, stage.finished, None if i == current else stage.own.tree())
         for i, stage in enumerate(stages)
     ]
     return shared, own | {STAGES: rows}
@@ -56,7 +57,11 @@ def unpack(step: int, shared: dict[str, Any], own: dict[str, Any]) -> tuple[list
         SavedStage(StageKey(*key), steps, generators, its_shared if its_own else shared, OwnState.from_tree(its_own or own), finished)
         for (key, steps, generators, finished, its_own), its_shared in zip(rows, others, strict=True)
     ]
-    return stages, others.index(None)
+    return list(map(_complete_key, stages)), others.index(None)
+
+
+def _complete_key(stage: SavedStage) -> SavedStage:
+    return replace(stage, key=replace(stage.key, hyperparameters=str(stage.own.attached.get(HYPERPARAMETERS, ""))))
 
 
 def own_states(own: dict[str, Any]) -> list[tuple[list[str], OwnState]]:

@@ -19,10 +19,12 @@ from keepstep.snapshot.reader import Restored
 from keepstep.snapshot.tree import StateError, StateUnavailable
 from keepstep.stages.caller import NAME_VARIABLE, Caller, find_caller
 from keepstep.stages.handover import UNSAVED, Handover, Outcome, has_finished, hold, note_finished, read_handover
-from keepstep.stages.keys import StageKey, find_stage, guess_stage, resolve_aliases
+from keepstep.stages.hyperparameters import Hyperparameters, find_differences
+from keepstep.stages.keys import StageKey, find_stage, guess_stage, has_same_origin, resolve_aliases
 from keepstep.stages.saved import SOURCE_FOLDERS, SavedStage, pack, unpack
 
 PENDING_POLL_S = 0.002
+MAX_AUTOMATIC_STAGES = 10  # from one place. Each snapshot holds them all
 BROKEN_OFF = (
     "keepstep.start: an earlier process of this rank failed or was killed during training, but the job's shell script went on. "
     "Put `set -e` at the top of that script, so that KeepStep sees the failure and can resume"
@@ -30,8 +32,9 @@ BROKEN_OFF = (
 STARTED = "Stage {number} ({label}) starts after step {step} of the job"
 REPLAYED = "Stage {number} ({label}) finished before the restart. It gets its final state back, from its step {steps}"
 NOT_RESUMED = (
-    "Stage {old} had not finished at its step {steps}, but the script went on with another command, place or loop value ({label}). "
-    "So this is a new stage, and it starts from scratch. If it is the same training, give it a name with the variable " + NAME_VARIABLE
+    "Stage {old} had not finished at its step {steps}, but the script went on with another command, place or loop value, or with "
+    "other hyperparameters ({label}). So this is a new stage, and it starts from scratch. "
+    "If it is the same training, give it a name with the variable " + NAME_VARIABLE
 )
 GUESSED = (
     "The command of stage {number} ({label}) differs from before the restart. KeepStep takes it for the same training, and resumes its "
@@ -41,6 +44,23 @@ TRAINS_AGAIN = (
     "Stage {number} ({label}) had finished at its step {steps}, but it trains on after the restart. Unless you raised its length, the "
     "result differs. Check the condition that ends its loop before each step, and base it on `run.steps` and the parts"
 )
+_NAME_IT = f"Give each training a name with the variable {NAME_VARIABLE}, or use a sweep"
+OTHER_TRIAL = (
+    "The training at {label} has other hyperparameters than the saved one ({names}), so it does not get that state. "
+    "To resume, choose the same values at each start. If it is the same training, give it a name with the variable " + NAME_VARIABLE
+)
+OTHER_VALUES = (
+    "The training at {label} gets a state that was trained with other hyperparameters ({names}). "
+    "If it is another trial of a search, its result is wrong. " + _NAME_IT
+)
+BY_ORDER = (
+    "The script trains several times, and the training at {label} gets a state from before the restart. KeepStep cannot compare "
+    "all of its data and settings. If the script has chosen others this time, its result is wrong. " + _NAME_IT
+)
+
+
+class TooManyTrainings(StateError):
+    """Snapshots would grow without end, and the script has not asked for them."""
 
 
 def read_pending_keys(environment: RankConfig) -> list[StageKey]:
@@ -71,6 +91,8 @@ class Stages:
         self._saved_last = True  # the state that this stage began with was saved by this stage
         self._is_resized = False  # another number of ranks saved that state
         self.caller = Caller(StageKey(""), "", frozenset())
+        self.upcoming = Hyperparameters()  # of the next stage; its trainer sets them
+        self.is_automatic = False  # the current stage; see ``Hyperparameters``
 
     @property
     def job_steps(self) -> int:
@@ -115,7 +137,7 @@ class Stages:
         except StateError:  # ``begin`` reports it
             return begin.step
         assert handover.restored is not None
-        caller = find_caller()
+        caller = self._find_caller()
         key = caller.key  # the script asks in another place than it restores, and maybe outside its loops
         index, _ = self._find(caller, [replace(each, place=key.place, loops=key.loops and each.loops) for each in saved], saved)
         return 0 if index is None else handover.restored[index][1]
@@ -165,18 +187,21 @@ class Stages:
         self._leave_if_stopped()
         if self._environment.shm is None:
             return None
-        self.caller, handover = find_caller(), self._handover
+        self.caller, handover = self._find_caller(), self._handover
         stages, last = self._read(elastic)
         keys = [stage.key for stage in stages]
         index, is_guess = self._find(self.caller, keys, keys)
+        self.is_automatic, self.upcoming = self.upcoming.is_automatic, Hyperparameters()
         saved = None if index is None else stages[index].loaded(parts=False)
         self._current, self._saved_last = len(stages) if index is None else index, index in (None, last)
         generators = [name for name, part in parts.items() if is_generator(part)]
         mine = SavedStage(self.caller.key, saved.steps if saved else 0, generators, {}, OwnState(), bool(saved and saved.finished))
         self._all = [*stages[: self._current], mine, *stages[self._current + 1 :]]
+        handover.used.append(self._current)
+        if saved is None and self.is_automatic:
+            self._check_new_trial()
         if self._saved_last or not self._is_resized:  # else they are large, and this stage will hardly save them
             self._all = [stage.loaded() for stage in self._all]
-        handover.used.append(self._current)
         self._write(Outcome.OPEN)
         if saved is not None and (names := set(saved.shared) | set(saved.own.parts)) != set(parts):
             raise StateError(
@@ -186,6 +211,47 @@ class Stages:
             self._say(EventReason.STATE_CHANGED, GUESSED)
         self._announce(saved)
         return saved
+
+    def _find_caller(self) -> Caller:
+        caller = find_caller()
+        if not caller.key.place:  # its name says which training it is
+            return caller
+        return replace(caller, key=replace(caller.key, hyperparameters=self.upcoming.hashes))
+
+    def _find_siblings(self, key: StageKey) -> dict[int, StageKey]:
+        """Return the keys of the other stages with the same origin, by index."""
+        return {index: stage.key for index, stage in enumerate(self._all) if index != self._current and has_same_origin(key, stage.key)}
+
+    def _check_new_trial(self) -> None:
+        """Warn if only its hyperparameters keep the current stage from a saved state. Raises TooManyTrainings."""
+        key = self.caller.key
+        siblings = self._find_siblings(key)
+        for index, other in siblings.items():
+            is_candidate = index not in self._handover.used and (key.command, key.loops) == (other.command, other.loops)
+            if is_candidate and (names := find_differences(key.hyperparameters, other.hyperparameters)):
+                self._warn_for_place(OTHER_TRIAL, names)
+        if len(siblings) >= MAX_AUTOMATIC_STAGES:
+            raise TooManyTrainings(f"snapshots already hold {MAX_AUTOMATIC_STAGES} trainings from this place in the script")
+
+    def warn_if_doubtful(self, saved: SavedStage, changed_settings: list[str]) -> None:
+        """Warn if the state that the current stage has loaded may be that of another trial."""
+        key, siblings = self.caller.key, self._find_siblings(saved.key).values()
+        if not key.place or self._is_resized:
+            return
+        names = find_differences(key.hyperparameters, saved.key.hyperparameters)
+        is_same_job = bool(key.job) and key.job == saved.key.job  # a retry changes values on purpose
+        may_not_train = bool(siblings) or (is_same_job and self._has_finished(saved.key))  # only a step reports changed settings
+        if (names and is_same_job) or ((names or changed_settings) and may_not_train):
+            self._warn_for_place(OTHER_VALUES, names or changed_settings)
+        elif self.is_automatic:
+            follows_new_stage = self._current < max(self._handover.used)  # it may build on that one
+            if follows_new_stage or any(other.command == saved.key.command for other in siblings):
+                self._warn_for_place(BY_ORDER, [])
+        elif saved.key in siblings:
+            self._warn_for_place(BY_ORDER, [])
+
+    def _warn_for_place(self, text: str, names: list[str]) -> None:
+        self._warn(EventReason.STATE_CHANGED, self.caller.key.place + text, text.format(label=self.caller.label, names=", ".join(names)))
 
     def first_step(self) -> None:
         """Note that the current stage, or a script without state, has trained in this process."""
@@ -210,7 +276,9 @@ class Stages:
             handover.agreed = agreed
         if self._all and self._saved_last and (job_steps > handover.step or self._all[self._current].steps):
             handover.trained_to = job_steps
-        if self._all and shm is not None and not stopped:
+        if self._all and self.is_automatic and job_steps == handover.step and not self.restored_steps:
+            handover.used[-1] = UNSAVED  # an attempt that failed at once, as for lack of memory
+        elif self._all and shm is not None and not stopped:
             with contextlib.suppress(OSError):
                 note_finished(shm, self.caller.key)
         handover.step, self._all, self._saved_last = job_steps, [], True
@@ -233,6 +301,8 @@ class Stages:
         keys = [resolve_aliases(key, caller.aliases) for key in keys]
         if (index := find_stage(caller.key, keys, self._handover.used)) is not None:
             return index, False
+        if caller.key.hyperparameters and not self.upcoming.is_automatic:
+            return self._find(replace(caller, key=replace(caller.key, hyperparameters="")), keys, saved)
         index = guess_stage(caller.key, keys, self._handover.used)
         return (index, True) if index == len(keys) - 1 and not self._has_finished(saved[-1]) else (None, False)
 

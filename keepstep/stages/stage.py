@@ -19,7 +19,7 @@ from keepstep.rank.reporter import Reporter
 from keepstep.reasons import EventReason
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.structure import CHANGED, differences
-from keepstep.stages.saved import SOURCE_FOLDERS, SavedStage
+from keepstep.stages.saved import HYPERPARAMETERS, SOURCE_FOLDERS, SavedStage
 from keepstep.stages.sequence import Stages
 from keepstep.stages.weights_watch import WeightsWatch
 from keepstep.unsaved.watch import Watch
@@ -108,6 +108,10 @@ class Stage:
         self.job_steps = self._stages.job_steps
         self.steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
         parts = self._refill(given, originals.put_back(self._adapt_to_script(parts), saved.own if saved else None))
+        if hashes := self._stages.caller.key.hyperparameters:
+            self.attach(HYPERPARAMETERS, lambda: hashes)
+        if saved is not None:
+            self._stages.warn_if_doubtful(saved, self.settings.changed_names)
         self._parts, self.elastic = parts, elastic and self._stages.others_are_elastic
         self._structure = self._framework.structure(parts)
         self._find_listeners()

@@ -137,3 +137,35 @@ def test_the_other_stages_keep_their_state_if_one_cannot_be_saved(run_job: Any, 
     assert (report.outcome, report.generation) == ("SUCCEEDED", 1), report.message
     assert {name: each for name, each in steps.items() if name.endswith("1")} == repeated
     assert report.checkpoint_step
+
+
+TRIALS = """
+import os, sys, keepstep.run
+from keepstep.frameworks.trainers.stepping_down import StepDown
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.stages.hyperparameters import Hyperparameters
+generation, run = int(os.environ["KEEPSTEP_GENERATION"]), keepstep.run.current_or_start("plain")
+def train(name):
+    way = StepDown(Hyperparameters(is_automatic=True).add(name=lambda: name))
+    run._session.stages.upcoming = way.hyperparameters
+    with way.guard(run._session, lambda *words: way.announce(ProtectionReport(ProtectionLevel.NONE, *words))):
+        assert run.restore(state={"of": name}).state["of"] == name
+        for step in range(run.steps, 4):
+            print(step, end="", file=open(f"steps-{name}{generation}", "a"), flush=True)
+            assert (name, step) not in (("x", 0), ("y", 2))
+            if (name, step, generation) == ("k", 2, 0):
+                os.killpg(0, 9)
+            run.step()
+list(map(train, os.environ.get(f"DRAWN{generation}", sys.argv[-1])))
+"""
+
+
+def test_a_shell_script_goes_on_after_a_trial_has_failed(run_job: Any) -> None:
+    report, steps = run_job(TRIALS, "python train.py --trial x || python train.py --trial y || python train.py --trial k")
+    assert (report.outcome, steps["y1"], steps["k1"]) == ("SUCCEEDED", "2", "23"), report.message
+
+
+def test_a_long_search_steps_down(run_job: Any) -> None:
+    report, steps = run_job(TRIALS, "exec env DRAWN1=mn python train.py abcdefghik")
+    assert (report.outcome, report.generation, len(steps)) == ("SUCCEEDED", 1, 10), report.message
+    assert "already hold 10 trainings" in report.protection.report.reason

@@ -13,6 +13,7 @@ from keepstep.accelerators.presence import require_gpus
 from keepstep.frameworks.tensorflow.adapter import TensorFlow, is_optimizer
 from keepstep.frameworks.tensorflow.keras_backup import fit_with_backups
 from keepstep.frameworks.tensorflow.keras_call import FitCall
+from keepstep.frameworks.trainers.hyperparameters import describe_keras
 from keepstep.frameworks.trainers.stepping_down import StepDown
 from keepstep.keras import KeepStep
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
@@ -32,6 +33,8 @@ _PARTLY_RESTORED = (
     "The restart has restored the model's weights, but not its optimizer or the variables that it creates later ({}). "
     "Training goes on, and these start over. Create all variables before the first fit"
 )
+MAX_FITS_PER_STAGE = 1000  # each snapshot holds the callbacks' state of them all
+_FIT_COUNT = "fit_count"
 _STEP_DOWN = "step_down"  # in the memory of a stage, which may have many fits
 _abandoned: WeakKeyDictionary[Any, tuple[StepDown, str, str]] = WeakKeyDictionary()  # by model, with reason and remedy
 
@@ -50,6 +53,8 @@ def check_state(model: Any) -> None:
     run = keepstep.run._started
     if run is not None and not isinstance(run._session.framework, TensorFlow):
         raise StateError("this process takes snapshots of another framework")
+    if model in _abandoned or (run is not None and run._session.stage.parts.get("model") is model):
+        return
     shared, own = TensorFlow("none", None).capture({"model": model})
     flatten((shared, own.tree()))
 
@@ -66,6 +71,8 @@ def fit_with_snapshots(call: FitCall) -> Any:
     callback = _AutomaticKeepStep(run, **optimizers)
     if model not in _abandoned and callback.begins_stage(model):
         _prepare_stage(run, call)
+    if model not in _abandoned:
+        _count_fit(run, model)
     if model in _abandoned:
         step_down, reason, remedy = _abandoned[model]
         return fit_with_backups(call, ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, reason, remedy), step_down.announce)
@@ -84,11 +91,23 @@ def fit_with_snapshots(call: FitCall) -> Any:
 
 def _prepare_stage(run: keepstep.run.Run, call: FitCall) -> None:
     run._session.end_stage()
-    step_down = run._session.stage.memory[_STEP_DOWN] = StepDown()
+    run._session.stages.upcoming = hyperparameters = describe_keras(call.model, call.arguments["batch_size"])
+    step_down = run._session.stage.memory[_STEP_DOWN] = StepDown(hyperparameters)
+    run._session.stage.memory[_FIT_COUNT] = 0
     if (earlier := step_down.recall()) and step_down.repeat(earlier, has_checkpoint=False):
         _abandoned[call.model] = step_down, earlier.reason, earlier.remedy
     elif run.steps:
         call.create_variables()
+
+
+def _count_fit(run: keepstep.run.Run, model: Any) -> None:
+    """Give up the model's snapshots after too many fits, as in reinforcement learning."""
+    memory = run._session.stage.memory
+    memory[_FIT_COUNT] += 1
+    if memory[_FIT_COUNT] > MAX_FITS_PER_STAGE:
+        memory[_STEP_DOWN].has_abandoned = True
+        reason = f"KeepStep takes snapshots of only the first {MAX_FITS_PER_STAGE} fits of a model"
+        _abandoned[model] = memory[_STEP_DOWN], reason, "Call run.restore and run.step in your loop"
 
 
 class _AutomaticKeepStep(KeepStep):

@@ -18,6 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.frameworks.tensorflow.keras_call import FitCall
+from keepstep.frameworks.trackers.identity import is_restart
+from keepstep.frameworks.trainers.hyperparameters import describe_keras
+from keepstep.frameworks.trainers.stepping_down import note_own_resume
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
@@ -26,6 +29,8 @@ from keepstep.rank.rivals import AMBIGUOUS, has_twin
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import StateError
 from keepstep.stages.caller import find_caller
+from keepstep.stages.hyperparameters import find_differences
+from keepstep.stages.sequence import OTHER_TRIAL
 
 MAX_FITS = 20  # each one leaves its last weights behind
 KEPT_BACKUPS = 2
@@ -81,9 +86,11 @@ class _FitBackups:
         self._writer = [os.environ.get(f"KEEPSTEP_{name}") for name in ("JOB_ID", "ATTEMPT", "GENERATION")]
         self._logs: list[tuple[int, dict[str, Any]]] = []  # of each finished epoch
         self._due_at = 0.0
+        self._hyperparameters = describe_keras(call.model, call.arguments["batch_size"]).hashes if find_caller().key.place else ""
 
     def fit(self) -> Any:
         call = self._call
+        self._pass_other_trials()
         is_finished = self._restore()
         earlier = list(self._logs)
         if is_finished:
@@ -100,6 +107,23 @@ class _FitBackups:
             for name, value in logs.items():
                 history.history.setdefault(name, []).insert(0, value)
         return history
+
+    def _pass_other_trials(self) -> None:
+        """Take the first folder that has no backup with other hyperparameters."""
+        first, number, names = self._folder, 0, []
+        while differences := self._compare_newest():
+            number, names = number + 1, differences
+            self._folder = first.with_name(f"{first.name}.{number}")
+        if names and is_restart() and not self._folder.exists():
+            _warn_started_over(OTHER_TRIAL.format(label=find_caller().label, names=", ".join(names)))
+
+    def _compare_newest(self) -> list[str]:
+        for backup in self._list_backups():
+            with contextlib.suppress(OSError, ValueError, KeyError):  # ``_restore`` reports it
+                progress = json.loads((backup / _PROGRESS).read_text())
+                is_retry = progress["writer"][0] != self._writer[0]  # it changes values on purpose
+                return [] if is_retry else find_differences(self._hyperparameters, progress["hyperparameters"])
+        return []
 
     def _list_backups(self) -> list[Path]:
         """Return the newest first."""
@@ -125,6 +149,7 @@ class _FitBackups:
         call, progress = self._call, json.loads((backup / _PROGRESS).read_text())
         if progress["writer"] == self._writer:  # not a restart: the job runs the same command twice
             return False
+        note_own_resume()
         call.create_variables()
         call.model.load_weights(str(backup / _WEIGHTS))
         self._logs = progress["logs"]
@@ -156,6 +181,7 @@ class _FitBackups:
         self._call.model.save_weights(str(draft / _WEIGHTS))
         best = [saver.best for saver in self._call.callbacks_of("ModelCheckpoint")]
         progress = {"writer": self._writer, "is_finished": is_finished, "logs": self._logs, "best": best}
+        progress["hyperparameters"] = self._hyperparameters
         (draft / _PROGRESS).write_text(json.dumps(progress, default=_to_json))
         for name in (_WEIGHTS, _PROGRESS):
             with (draft / name).open("rb") as file:

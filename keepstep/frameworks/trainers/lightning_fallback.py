@@ -21,7 +21,7 @@ from keepstep.frameworks.trackers.identity import is_restart
 from keepstep.frameworks.trackers.lightning_csv import LogPositions, log_positions, rewind_logs
 from keepstep.frameworks.trainers.lightning_files import is_intact
 from keepstep.frameworks.trainers.lightning_names import FINDERS, callback_class
-from keepstep.frameworks.trainers.stepping_down import StepDown
+from keepstep.frameworks.trainers.stepping_down import StepDown, note_own_resume
 from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported
 from keepstep.patches.lightning import OWN_RESUME, SEARCH
 from keepstep.patches.patch import PatchMismatch
@@ -29,6 +29,7 @@ from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.rank.claim import is_worker
 from keepstep.rank.rivals import AMBIGUOUS, has_twin
+from keepstep.stages.hyperparameters import Hyperparameters
 
 
 @dataclass
@@ -43,9 +44,9 @@ class WrittenCheckpoint:
 class CheckpointFit:
     """The fallback for one call of ``fit``. All ranks must create it together. It takes over at once if it did so before the restart."""
 
-    def __init__(self, trainer: Any, patches: TrainerPatches) -> None:
+    def __init__(self, trainer: Any, patches: TrainerPatches, hyperparameters: Hyperparameters) -> None:
         self.refusal: Unsupported | None = None  # None until it takes over
-        self.step_down = StepDown()
+        self.step_down = StepDown(hyperparameters)
         self._trainer, self._patches, self._key = trainer, patches, self.step_down.key
         self._resumed: WrittenCheckpoint | None = None
         self._recent: list[WrittenCheckpoint] = []  # since the last batch began
@@ -67,6 +68,7 @@ class CheckpointFit:
             return
         if newest:
             self._resumed, self._obstacle = newest, None
+            note_own_resume()
             self._patches.wrap(OWN_RESUME, self._trainer._checkpoint_connector, resume_start=partial(self._read_checkpoint, newest))
         elif written:
             self._obstacle = f"Not all ranks can read its checkpoint {written[-1].path}", "Keep checkpoints on a shared file system"

@@ -18,13 +18,14 @@ from keepstep.frameworks.pytorch.changing import form_of_optimizer
 from keepstep.frameworks.pytorch.engine import has_open_window
 from keepstep.frameworks.pytorch.wrapping import is_engine
 from keepstep.frameworks.trackers.lightning_csv import log_positions, rewind_logs
+from keepstep.frameworks.trainers.hyperparameters import add_lightning_setup
 from keepstep.frameworks.trainers.lightning_callbacks import CallbackState, find_callback_states
 from keepstep.frameworks.trainers.lightning_fallback import CheckpointFit
 from keepstep.frameworks.trainers.lightning_files import is_intact
 from keepstep.frameworks.trainers.lightning_names import FINDERS, callback_class
 from keepstep.frameworks.trainers.replay import idle_loaders, private_worker_seeds
 from keepstep.frameworks.trainers.support import TrainerPatches, Unsupported
-from keepstep.frameworks.trainers.training import Modes, Training, replaces_checkpoint
+from keepstep.frameworks.trainers.training import Modes, Training, expect_training, replaces_checkpoint
 from keepstep.patches.data import WORKER_SEEDS
 from keepstep.patches.lightning import FIT_LOOP
 from keepstep.rank.progress import PROGRESS
@@ -65,7 +66,9 @@ class SnapshotFit(Training):
         remedy = "Pass devices=<processes_per_node>, num_nodes=<nodes> and strategy='ddp'"
         super().__init__(trainer.world_size, remedy, unsupported, None if parts else fallback.step_down)
         self._parts, self._patches, self._fallback, self._is_scripts_own = parts, patches, fallback, is_scripts_own
-        self._is_saving = False
+        self._hyperparameters = fallback.step_down.hyperparameters
+        expect_training(self._hyperparameters)
+        self._is_saving = self._has_checkpoint = False
         self._fetcher: Any = None
         self._batches: Iterator[Any] = iter(())
         self._lost: dict[str, Any] = {}  # checkpoints that were missing at the restart, with their callbacks
@@ -101,8 +104,9 @@ class SnapshotFit(Training):
         return [owner for owner in (trainer.lightning_module, trainer.datamodule, trainer, *trainer.callbacks) if owner is not None]
 
     def _read_checkpoint(self, read: Any, path: Any = None, *args: Any, **options: Any) -> None:
-        skips = path and self.trainer.state.fn == "fit" and self._can_skip(Path(path).resolve()) and replaces_checkpoint(path)
-        read(None if skips else path, *args, **options)
+        may_skip = path and self.trainer.state.fn == "fit" and self._can_skip(Path(path).resolve())
+        self._has_checkpoint = bool(path)
+        read(None if may_skip and replaces_checkpoint(path, self._hyperparameters) else path, *args, **options)
 
     def _can_skip(self, path: Path) -> bool:
         """Whether the job may have written this checkpoint itself, and the script's hooks get nothing from it."""
@@ -153,6 +157,8 @@ class SnapshotFit(Training):
             self.warn("what loaders copy from the data module's state", "They are built before it is restored. Use a fixed seed for them")
         self.track_attributes(found | self._parts)
         self._callback_states, self._is_saving = find_callback_states(trainer), True
+        if not self._has_checkpoint:  # else the optimizers have its values, or the saved state has already displaced it
+            expect_training(add_lightning_setup(self._hyperparameters, trainer))
         self.restore(self._save, self._load, **found, **self._parts)
         if self._is_saving:
             positions = self.run._session.stage.attach("csv_logs", partial(log_positions, trainer))

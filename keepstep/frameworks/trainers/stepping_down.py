@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, astuple, dataclass
@@ -15,18 +16,24 @@ from typing import TYPE_CHECKING
 
 from keepstep.frameworks.trainers.support import next_training_key
 from keepstep.patches.patch import PatchMismatch
+from keepstep.protocol.notes import leave_note
 from keepstep.protocol.protection import ProtectionReport
+from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.protection import open_stages, step_down
 from keepstep.rank.rivals import find_records
 from keepstep.reasons import EventReason
 from keepstep.snapshot.admission import NoRoomForSnapshots
 from keepstep.snapshot.tree import CAPTURE_ERRORS, StateError
+from keepstep.stages.caller import find_caller
+from keepstep.stages.hyperparameters import Hyperparameters
 from keepstep.stages.keys import StageKey
+from keepstep.stages.sequence import BY_ORDER, TooManyTrainings
 
 if TYPE_CHECKING:
     from keepstep.rank.session import Session
 
 _ENDED = "The snapshots of this training end at its step {step}. A failure repeats all later steps, unless it has its own checkpoints. {}"
+_resumes: Counter[str] = Counter()  # by place in the script
 
 
 @dataclass
@@ -41,8 +48,9 @@ class Abandonment:
 class StepDown:
     """For one call of ``fit`` or ``train``. ``key`` names it across restarts."""
 
-    def __init__(self) -> None:
-        self.key = next_training_key()
+    def __init__(self, hyperparameters: Hyperparameters | None = None) -> None:
+        self.hyperparameters = given = hyperparameters or Hyperparameters()
+        self.key = next_training_key(given.hashes if given.is_automatic else "")
         self.has_abandoned = False
         folder = find_records()
         self._file = folder and folder / blake2b(self.key.encode(), digest_size=8).hexdigest()
@@ -99,7 +107,20 @@ class StepDown:
         step_down(report, has_abandoned=self.has_abandoned)
 
 
+def note_own_resume() -> None:
+    """Call it when a training without snapshots resumes. If its place has done so before, it may be a trial of a search."""
+    caller, environment = find_caller(), read_environment()
+    place = caller.key.place
+    _resumes[place] += 1
+    if place and _resumes[place] > 1 and environment.shm:
+        leave_note(
+            environment.shm, environment.place.rank, EventReason.STATE_CHANGED, place + BY_ORDER, BY_ORDER.format(label=caller.label)
+        )
+
+
 def _suggest_remedy(error: Exception) -> str:
+    if isinstance(error, TooManyTrainings):
+        return "Use a sweep, or call keepstep.start() and add KeepStep's callback"
     if isinstance(error, NoRoomForSnapshots):
         return "Enlarge shared memory"
     if isinstance(error, StateError):

@@ -16,10 +16,10 @@ from keepstep.stages.caller import find_caller
 _trainings: Counter[str] = Counter()  # by their place in the script
 
 
-def next_training_key() -> str:
+def next_training_key(hyperparameters: str) -> str:
     """Return a name for this job's training that is about to begin. It is the same after a restart, even if the script skips others."""
     key = find_caller().key
-    place = f"{key.job}/{key.command}/{key.place}/{key.loops}"
+    place = f"{key.job}/{key.command}/{key.place}/{key.loops}/{hyperparameters if key.place else ''}"
     _trainings[place] += 1
     return f"{place}/{_trainings[place]}"
 

@@ -27,6 +27,7 @@ from keepstep.rank.claim import RIVAL, find_other_launcher
 from keepstep.rank.rivals import claim_for_trainer
 from keepstep.run import current_or_start
 from keepstep.snapshot.tree import StateError
+from keepstep.stages.hyperparameters import Hyperparameters
 
 MAX_SCORES, MAX_NAME_BYTES = 20, 64  # so that they fit on the status page
 _WRONGLY_SKIPPED = (
@@ -36,18 +37,24 @@ _WRONGLY_SKIPPED = (
 _skipped: list[object] = []  # the checkpoint that the next restore must replace
 
 
-def has_saved_state() -> bool:
+def expect_training(hyperparameters: Hyperparameters) -> None:
+    """Describe the training that is about to begin, so that it finds its own state."""
+    current_or_start("pytorch")._session.stages.upcoming = hyperparameters
+
+
+def has_saved_state(hyperparameters: Hyperparameters) -> bool:
     """Return whether KeepStep has a state for the training that is about to begin."""
     if read_environment().restore is None:
         return False
     run = current_or_start("pytorch")
     run._session.end_stage()
+    expect_training(hyperparameters)
     return run.steps > 0
 
 
-def replaces_checkpoint(checkpoint: object) -> bool:
-    """Return ``has_saved_state()``. If so, the trainer must skip its own checkpoint."""
-    _skipped[:] = [checkpoint] if has_saved_state() else []
+def replaces_checkpoint(checkpoint: object, hyperparameters: Hyperparameters) -> bool:
+    """Return ``has_saved_state``. If so, the trainer must skip its own checkpoint."""
+    _skipped[:] = [checkpoint] if has_saved_state(hyperparameters) else []
     if _skipped and read_environment().place.rank == 0:
         print(f"keepstep: Training resumes from KeepStep's state, so the trainer skips its checkpoint in {checkpoint}", flush=True)
     return bool(_skipped)

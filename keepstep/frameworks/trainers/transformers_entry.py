@@ -10,6 +10,7 @@ from typing import Any
 
 from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.trainers.automatic import find_script_run, has_script_restored, step_aside_in_thread
+from keepstep.frameworks.trainers.hyperparameters import describe_transformers
 from keepstep.frameworks.trainers.support import remove_patches
 from keepstep.frameworks.trainers.transformers_fallback import OwnCheckpoints, accept_own_output
 from keepstep.patches.transformers import ENTRY, OUTPUT_DIR
@@ -43,7 +44,7 @@ def _train(train: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: 
         if _is_new_training():
             _training.append(trainer)
             call.callback(_training.clear)
-            resume_from_checkpoint = _protect(trainer, resume_from_checkpoint, call)
+            resume_from_checkpoint = _protect(trainer, resume_from_checkpoint, call, is_asked)
         result = train(trainer, resume_from_checkpoint, *args, **options)
     if not _training:
         leave_trainer()
@@ -57,9 +58,9 @@ def _is_new_training() -> bool:
     return bool(os.environ.get("KEEPSTEP_SHM")) and not _training
 
 
-def _protect(trainer: Any, checkpoint: Any, call: ExitStack) -> Any:
+def _protect(trainer: Any, checkpoint: Any, call: ExitStack, is_asked: bool) -> Any:
     """Prepare snapshots and their fallback. Return the checkpoint that the Trainer should load."""
-    fallback = OwnCheckpoints(trainer, call)
+    fallback = OwnCheckpoints(trainer, call, describe_transformers(trainer, is_asked))
     call.enter_context(ENTRY.wrap(trainer.callback_handler, call_event=partial(_fall_back_at_step, fallback)))
     try:
         from keepstep.transformers import prepare_snapshots

@@ -21,10 +21,11 @@ import torch.distributed as dist
 
 from keepstep import file_formats
 from keepstep.frameworks.trackers.identity import is_restart
-from keepstep.frameworks.trainers.stepping_down import StepDown
+from keepstep.frameworks.trainers.stepping_down import StepDown, note_own_resume
 from keepstep.frameworks.trainers.support import Unsupported
 from keepstep.patches.transformers import OWN_CHECKPOINTS
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.stages.hyperparameters import Hyperparameters
 from keepstep.stages.keys import stable_words
 
 _STATE_FILE = "trainer_state.json"  # the first rank writes it last
@@ -36,7 +37,7 @@ _LAST_PRIORITY = 1000  # among the ways in which torch.load finds a device
 class OwnCheckpoints:
     """The fallback for one call of ``Trainer.train``. ``call`` is closed when that returns."""
 
-    def __init__(self, trainer: Any, call: ExitStack) -> None:
+    def __init__(self, trainer: Any, call: ExitStack, hyperparameters: Hyperparameters) -> None:
         # Why there are no snapshots, and the remedy. None once there are, or once the job knows.
         self.obstacle: tuple[str, str] | None = (
             f"{type(trainer).__name__} has its own training loop, or does not read its batches from one DataLoader",
@@ -45,7 +46,7 @@ class OwnCheckpoints:
         self._trainer, self._call = trainer, call
         self._folder = Path(trainer.args.output_dir)
         self._is_search = getattr(trainer, "hp_search_backend", None) is not None
-        self.step_down = StepDown()
+        self.step_down = StepDown(hyperparameters)
         self._mark = _MARK + _digest(self.step_down.key)
         self._earlier = _EarlierFolders(self._mark, self._folder)
 
@@ -60,6 +61,7 @@ class OwnCheckpoints:
             if args.should_save:  # a finished training makes no step, so it never takes over
                 self._earlier.record()
             _accept_numbered_cpus()
+            note_own_resume()
             print(f"keepstep: The Trainer resumes from its own checkpoint {newest}", flush=True)
             return str(newest)
         if own and (wanted is True or (wanted and Path(wanted).resolve() in map(Path.resolve, own))):  # the script has found a torn one

@@ -1,0 +1,33 @@
+"""Tells the trials of a search apart: they have the same command and place, but their trainers get other values. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from hashlib import blake2b
+
+
+@dataclass(frozen=True)
+class Hyperparameters:
+    """``hashes`` has "name:hash" for each group of values, separated by spaces.
+
+    ``is_automatic``: neither the script nor the job has asked for snapshots. Then a state with other values is never restored."""
+
+    hashes: str = ""
+    is_automatic: bool = False
+
+    def add(self, **readers: Callable[[], object]) -> Hyperparameters:
+        """Return a copy with further groups. One that is empty or cannot be read is left out."""
+        groups = self.hashes.split()
+        for name, read in readers.items():
+            with suppress(Exception):  # the script's objects may fail in any way, as lazy parameters do
+                if values := read():
+                    groups.append(f"{name}:{blake2b(ascii(values).encode(), digest_size=4).hexdigest()}")
+        return replace(self, hashes=" ".join(groups))
+
+
+def find_differences(hashes: str, others: str) -> list[str]:
+    """Return the names of the groups that both have, with different values."""
+    first, second = ({group.partition(":")[0]: group for group in text.split()} for text in (hashes, others))
+    return [name for name, group in first.items() if second.get(name, group) != group]

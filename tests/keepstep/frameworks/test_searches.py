@@ -1,0 +1,69 @@
+"""After a restart, no trial of a search gets the state of another one in silence."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.node_files import NodeFiles
+from tests.keepstep.local_runs import note_texts
+
+pytestmark = pytest.mark.slow
+exhaustive = pytest.mark.exhaustive
+
+
+@pytest.fixture
+def search(request: pytest.FixtureRequest, shm: Path, tmp_path: Path) -> Any:
+    def run(library: str, trials: str, step: int = 0, **env: str) -> tuple[list[int], list[float]]:
+        """Return the trained batches and the weights of each trial."""
+        warm = request.getfixturevalue("warm_tensorflow" if library == "keras" else "warm_trainers")
+        usual = {"CWD": str(tmp_path), "KEEPSTEP_CHECKPOINT_DIR": str(tmp_path), "KEEPSTEP_JOB_ID": "job", "TRIALS": trials}
+        restore = {"step": step, "source": "memory"} if step else None
+        (output,) = warm.run(shm, 1, f"search_unchanged.py {library}", [0], restore, **usual | env)
+        return json.loads(output["batches="]), json.loads(output["weights="])
+
+    return run
+
+
+@pytest.mark.parametrize("library", ["lightning", "transformers", pytest.param("keras", marks=exhaustive)])
+def test_only_a_trial_with_the_same_values_gets_a_saved_state(search: Any, shm: Path, library: str) -> None:
+    _, before = search(library, "0.1x1 0.2x1")
+    batches, after = search(library, "0.3x1 0.1x2 0.2x1", step=4)
+    assert (batches, after[2]) == ([2, 2, 0], before[1])
+    assert "does not get that state" in note_texts(shm, "StateChanged")
+    assert "cannot compare" in note_texts(shm, "StateChanged")
+
+
+@exhaustive
+@pytest.mark.parametrize("library", ["transformers", "keras"])
+def test_a_fallback_tells_trials_apart_too(search: Any, library: str) -> None:
+    _, before = search(library, "0.1x1 0.2x1", FALL_BACK="1")
+    batches, after = search(library, "0.3x1 0.2x1", FALL_BACK="1")
+    assert after[0] != before[0]
+    assert (batches[0] > 0, batches[1], after[1]) == (True, 0, before[1])
+
+
+@exhaustive
+def test_a_retry_and_a_job_that_asks_keep_their_state(search: Any, shm: Path) -> None:
+    _, weights = search("lightning", "0.1x1")
+    assert search("lightning", "0.1x1", step=2) == ([0], weights)
+    assert search("lightning", "0.2x1", step=2, KEEPSTEP_JOB_ID="retry") == ([0], weights)
+    assert not note_texts(shm, "StateChanged")
+    assert search("lightning", "0.2x1", step=2, KEEPSTEP_FRAMEWORK="lightning") == ([0], weights)
+    assert "trained with other hyperparameters (optimizer)" in note_texts(shm, "StateChanged")
+
+
+@exhaustive
+def test_two_models_take_turns_beyond_the_limit_of_stages(search: Any) -> None:
+    _, weights = search("keras", "0.01x1 0.02x1 " * 6)
+    assert search("keras", "0.01x1 0.02x1 " * 6, step=20) == ([0] * 10 + [2, 2], weights)
+
+
+@exhaustive
+def test_a_model_with_too_many_fits_steps_down(search: Any, shm: Path) -> None:
+    _, before = search("keras", "0.01x1 " * 3, MAX_FITS="2")
+    assert "first 2 fits" in NodeFiles(shm).protection(0).read_text()
+    assert search("keras", "0.01x1 " * 3, step=4, MAX_FITS="2")[1][-1] == before[-1]
