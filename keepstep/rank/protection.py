@@ -88,7 +88,8 @@ def _mark_if_beside(environment: RankConfig) -> bool:
     if is_worker():  # it has the command of its parent, so it gets no mark
         return True
     with contextlib.suppress(OSError):
-        if _is_reporting(_read_status(environment)):
+        status = _read_status(environment)
+        if _is_reporting(status) and not status.has_left_trainer:
             mark_rival()
             return True
     return is_rival()

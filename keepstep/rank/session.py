@@ -310,6 +310,7 @@ class Session:
         if self.snapshots.writer is None:
             return
         newest = self.snapshots.writer.newest
+        self.stages.note_failure()
         self.stages.abandon(self.stage.job_steps, newest if newest > self.stages.job_steps else 0, self._close_writer())
         if self.reporter.board:
             self.reporter.board.leave_trainer()

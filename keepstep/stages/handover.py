@@ -44,6 +44,7 @@ class Handover:
     used: list[int] = field(default_factory=list)  # indices of the stages that have begun
     restored: list[tuple[list[str], int]] | None = None  # key and steps of each stage in the restored state, once it has been read
     barriers: int = 0  # number passed
+    failed_label: str = ""  # of the newest stage whose process has ended with an error
 
     def write(self, shm: Path, rank: int) -> None:
         """Raises OSError."""

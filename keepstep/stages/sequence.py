@@ -44,6 +44,10 @@ TRAINS_AGAIN = (
     "Stage {number} ({label}) had finished at its step {steps}, but it trains on after the restart. Unless you raised its length, the "
     "result differs. Check the condition that ends its loop before each step, and base it on `run.steps` and the parts"
 )
+AFTER_FAILURE = (
+    "The training at {failed} failed, but the job went on with the one at {label}. If that needs the first one's result, "
+    "it may be wrong. To stop at a failure, put `set -e` into your shell script"
+)
 _NAME_IT = f"Give each training a name with the variable {NAME_VARIABLE}, or use a sweep"
 OTHER_TRIAL = (
     "The training at {label} has other hyperparameters than the saved one ({names}), so it does not get that state. "
@@ -198,6 +202,10 @@ class Stages:
         mine = SavedStage(self.caller.key, saved.steps if saved else 0, generators, {}, OwnState(), bool(saved and saved.finished))
         self._all = [*stages[: self._current], mine, *stages[self._current + 1 :]]
         handover.used.append(self._current)
+        if handover.failed_label:
+            self._warn(
+                EventReason.STATE_CHANGED, AFTER_FAILURE, AFTER_FAILURE.format(failed=handover.failed_label, label=self.caller.label)
+            )
         if saved is None and self.is_automatic:
             self._check_new_trial()
         if self._saved_last or not self._is_resized:  # else they are large, and this stage will hardly save them
@@ -223,13 +231,18 @@ class Stages:
         return {index: stage.key for index, stage in enumerate(self._all) if index != self._current and has_same_origin(key, stage.key)}
 
     def _check_new_trial(self) -> None:
-        """Warn if only its hyperparameters keep the current stage from a saved state. Raises TooManyTrainings."""
+        """Warn if only its hyperparameters keep the current stage from a saved state, or if an earlier trial may have got its state.
+
+        Raises TooManyTrainings."""
         key = self.caller.key
         siblings = self._find_siblings(key)
         for index, other in siblings.items():
             is_candidate = index not in self._handover.used and (key.command, key.loops) == (other.command, other.loops)
             if is_candidate and (names := find_differences(key.hyperparameters, other.hyperparameters)):
                 self._warn_for_place(OTHER_TRIAL, names)
+            was_restored = index in self._handover.used and index < len(self._handover.restored or ())
+            if was_restored and key.command == other.command:  # only now do we know that this place trains several times
+                self._warn_for_place(BY_ORDER, [])
         if len(siblings) >= MAX_AUTOMATIC_STAGES:
             raise TooManyTrainings(f"snapshots already hold {MAX_AUTOMATIC_STAGES} trainings from this place in the script")
 
@@ -284,6 +297,10 @@ class Stages:
         handover.step, self._all, self._saved_last = job_steps, [], True
         self._write(Outcome.STOPPED if stopped else Outcome.FINISHED)
 
+    def note_failure(self) -> None:
+        """Make the next stage warn that the current one has failed. Call it before ``abandon``."""
+        self._handover.failed_label = self.caller.label
+
     def abandon(self, job_steps: int, snapshot: int, agreed: int | None) -> None:
         """End the current stage, although its training goes on. ``snapshot``: the job's step of its newest one, or 0."""
         handover = self._handover
@@ -301,7 +318,8 @@ class Stages:
         keys = [resolve_aliases(key, caller.aliases) for key in keys]
         if (index := find_stage(caller.key, keys, self._handover.used)) is not None:
             return index, False
-        if caller.key.hyperparameters and not self.upcoming.is_automatic:
+        is_strict = self.upcoming.is_automatic and self._environment.place.world_size == 1  # a value may differ on only some ranks
+        if caller.key.hyperparameters and not is_strict:
             return self._find(replace(caller, key=replace(caller.key, hyperparameters="")), keys, saved)
         index = guess_stage(caller.key, keys, self._handover.used)
         return (index, True) if index == len(keys) - 1 and not self._has_finished(saved[-1]) else (None, False)

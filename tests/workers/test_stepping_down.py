@@ -163,6 +163,7 @@ list(map(train, os.environ.get(f"DRAWN{generation}", sys.argv[-1])))
 def test_a_shell_script_goes_on_after_a_trial_has_failed(run_job: Any) -> None:
     report, steps = run_job(TRIALS, "python train.py --trial x || python train.py --trial y || python train.py --trial k")
     assert (report.outcome, steps["y1"], steps["k1"]) == ("SUCCEEDED", "2", "23"), report.message
+    assert any("failed, but the job went on" in event.message for event in report.events)
 
 
 def test_a_long_search_steps_down(run_job: Any) -> None:

@@ -43,9 +43,15 @@ def describe_keras(model: Any, batch_size: int | None) -> Hyperparameters:
     return Hyperparameters(is_automatic=find_script_run() is None).add(
         layers=lambda: list(_describe_keras_layers(model)),
         shapes=lambda: model.built and sorted(tuple(weight.shape) for layer in model.layers for weight in layer.weights),
-        optimizer=lambda: (type(model.optimizer).__name__, _pick_floats(model.optimizer.get_config())),
+        optimizer=lambda: _describe_keras_optimizer(model.optimizer),
         batch_size=lambda: batch_size,
     )
+
+
+def _describe_keras_optimizer(optimizer: Any) -> object:
+    if optimizer.iterations.numpy():  # the script has loaded or trained it, and a callback may have changed its rate since
+        return None
+    return type(optimizer).__name__, _pick_floats(optimizer.get_config())
 
 
 def _describe_module(model: Any, has_callback: bool) -> Hyperparameters:

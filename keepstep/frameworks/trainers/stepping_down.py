@@ -50,7 +50,8 @@ class StepDown:
 
     def __init__(self, hyperparameters: Hyperparameters | None = None) -> None:
         self.hyperparameters = given = hyperparameters or Hyperparameters()
-        self.key = next_training_key(given.hashes if given.is_automatic else "")
+        is_strict = given.is_automatic and read_environment().place.world_size == 1  # all ranks need the same key
+        self.key = next_training_key(given.hashes if is_strict else "")
         self.has_abandoned = False
         folder = find_records()
         self._file = folder and folder / blake2b(self.key.encode(), digest_size=8).hexdigest()

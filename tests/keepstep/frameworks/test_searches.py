@@ -38,6 +38,13 @@ def test_only_a_trial_with_the_same_values_gets_a_saved_state(search: Any, shm: 
 
 
 @exhaustive
+def test_a_restart_in_the_first_trial_warns_when_the_second_begins(search: Any, shm: Path) -> None:
+    search("lightning", "0.1x1")
+    search("lightning", "0.1x1 0.2x1", step=2)
+    assert "cannot compare" in note_texts(shm, "StateChanged")
+
+
+@exhaustive
 @pytest.mark.parametrize("library", ["transformers", "keras"])
 def test_a_fallback_tells_trials_apart_too(search: Any, library: str) -> None:
     _, before = search(library, "0.1x1 0.2x1", FALL_BACK="1")
