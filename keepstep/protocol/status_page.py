@@ -43,7 +43,8 @@ _AT_RING = 160
 _AT_TIMES = _AT_RING + RING * _STEP.size  # also a ring, so that a kill while writing leaves the last step's entry intact
 _AT_METRICS = _AT_TIMES + RING * _TIMES.size  # sequence, length, text
 _AT_UNASKED, _AT_LEFT_TRAINER = SIZE - 16, SIZE - 8
-_METRICS_ROOM = _AT_UNASKED - _AT_METRICS - 16
+_AT_TERMINATED = SIZE - 24
+_METRICS_ROOM = _AT_TERMINATED - _AT_METRICS - 16
 
 
 @dataclass(frozen=True)
@@ -76,6 +77,7 @@ class StatusView:
     problem: str | None = None  # why some metrics are left out
     has_left_trainer: bool = False  # see ``StatusPage.leave_trainer``
     is_unasked: bool = False  # see ``StatusPage.mark_unasked``
+    is_terminated: bool = False  # see ``StatusPage.mark_terminated``
 
 
 def metrics_fit(values: dict[str, float], nonfinite: dict[str, int]) -> bool:
@@ -134,6 +136,10 @@ class StatusPage:
     def mark_unasked(self) -> None:
         """Record that a trainer's callback has joined the job, and not the script."""
         self._put(_AT_UNASKED, 1)
+
+    def mark_terminated(self) -> None:
+        """Record that KeepStep's handler has caught SIGTERM, so exit code 0 does not mean that training has finished."""
+        self._put(_AT_TERMINATED, 1)
 
     def leave_trainer(self) -> None:
         """Record that a script without KeepStep's calls does other work than training, until the next ``attach`` or ``detach``."""
@@ -265,6 +271,7 @@ class StatusPage:
             problem=problem,
             has_left_trainer=bool(self._get(_AT_LEFT_TRAINER)),
             is_unasked=bool(self._get(_AT_UNASKED)),
+            is_terminated=bool(self._get(_AT_TERMINATED)),
         )
 
     def _phase(self) -> RankPhase:

@@ -217,6 +217,8 @@ class Session:
         return saved_steps
 
     def _hand_over(self) -> None:
+        if self.stop.requested and self.reporter.board:
+            self.reporter.board.mark_terminated()
         agreed = self._close_writer()
         if self.snapshots.is_guarded and (abandonment := self.agreement.abandonment(self.stages.begun)):
             self.stages.abandon(*abandonment, agreed)  # another rank has, after the last snapshot of this one

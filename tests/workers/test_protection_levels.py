@@ -189,3 +189,17 @@ def test_a_store_that_cannot_listen_says_why(run_job: Any, tmp_path: Path) -> No
     report = run_job("", env={"PYTHONPATH": str(tmp_path)}, framework="pytorch", strategy="ddp")
     assert (report.outcome, report.reason) == ("LOST", "CannotStart")
     assert "its rendezvous store exited at its start: FileNotFoundError" in report.message
+
+
+def test_a_sigterm_from_outside_does_not_finish_the_job(run_job: Any) -> None:
+    script = """
+run = keepstep.start()
+run.restore(state={"w": 1})
+while run.steps < 6 and not run.should_stop:
+    if (generation, run.steps) == (0, 2):
+        signal.raise_signal(signal.SIGTERM)
+    run.step()
+"""
+    report = run_job(script)
+    assert (report.outcome, report.best_step) == ("SUCCEEDED", 6)
+    assert [(incident.signal, incident.lost_steps) for incident in report.incidents] == [(signal.SIGTERM, 0)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import signal
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -36,6 +37,7 @@ class WatchedRank:
     signs: Signs = field(default_factory=Signs)
     counted_page: StatusPage | None = None
     problem: str | None = None  # the first invalid value on its status page
+    is_terminated: bool = False  # see ``StatusPage.mark_terminated``
 
     def read_board(self) -> None:
         """Update the report from the status page."""
@@ -57,6 +59,7 @@ class WatchedRank:
         if board.generation != report.generation:
             self.board = None
             return
+        self.is_terminated = board.is_terminated
         counted = None if board.reports_steps else self._read_counted()
         updates = find_updates(board, counted)
         if board.step or board.restored_at:  # after a stage with reported steps, updates are not the job's steps
@@ -109,6 +112,8 @@ class WatchedRank:
         self.read_board()
         if code == 0 and self.report.error is not None and self.report.error.type == NestedLauncher.__name__:
             code = 1  # a training was refused, and a shell's `wait` hides that
+        if code == 0 and self.is_terminated and not self.report.signaled_by_us:
+            code = -signal.SIGTERM  # as from a node that shuts down; the script has left its loop early
         self.report = replace(
             self.report,
             state=RankState.EXITED,
