@@ -138,7 +138,7 @@ class StatusPage:
         self._put(_AT_UNASKED, 1)
 
     def mark_terminated(self) -> None:
-        """Record that KeepStep's handler has caught SIGTERM, so exit code 0 does not mean that training has finished."""
+        """Record that KeepStep or a trainer has caught SIGTERM, so exit code 0 does not mean that training has finished."""
         self._put(_AT_TERMINATED, 1)
 
     def leave_trainer(self) -> None:

@@ -95,9 +95,13 @@ def _mark_if_beside(environment: RankConfig) -> bool:
     return is_rival()
 
 
-def _read_status(environment: RankConfig) -> StatusView:
+def _open_status_page(environment: RankConfig) -> contextlib.closing[StatusPage]:
     assert environment.shm is not None
-    with contextlib.closing(StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))) as board:
+    return contextlib.closing(StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank)))
+
+
+def _read_status(environment: RankConfig) -> StatusView:
+    with _open_status_page(environment) as board:
         return board.read()
 
 
@@ -113,10 +117,16 @@ def leave_trainer() -> None:
             _end_step_down(read_environment())
 
 
+def note_termination() -> None:
+    """Call it if a trainer's own handler has caught SIGTERM. See ``StatusPage.mark_terminated``."""
+    if os.environ.get("KEEPSTEP_SHM"):
+        with contextlib.suppress(OSError, ValueError), _open_status_page(read_environment()) as board:
+            board.mark_terminated()
+
+
 def _end_step_down(environment: RankConfig) -> None:
     """Keep a plain loop from inheriting the level of a trainer that has stepped down."""
-    assert environment.shm is not None
-    with contextlib.closing(StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))) as board:
+    with _open_status_page(environment) as board:
         if board.read().reports_steps:
             return
         board.leave_trainer()
@@ -127,7 +137,7 @@ def _end_step_down(environment: RankConfig) -> None:
 def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_abandoned: bool) -> None:
     if environment.shm is None:
         return
-    with contextlib.closing(StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))) as board:
+    with _open_status_page(environment) as board:
         status = board.read()
         if environment.restore and not (status.restored_at or has_abandoned) and _is_state_due():
             raise StateError(STATE_IGNORED.format(step=environment.restore.step, reason=report.reason))

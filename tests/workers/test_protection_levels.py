@@ -203,3 +203,18 @@ while run.steps < 6 and not run.should_stop:
     report = run_job(script)
     assert (report.outcome, report.best_step) == ("SUCCEEDED", 6)
     assert [(incident.signal, incident.lost_steps) for incident in report.incidents] == [(signal.SIGTERM, 0)]
+
+
+@pytest.mark.exhaustive
+def test_a_sigterm_that_lightning_catches_is_a_kill(run_job: Any) -> None:
+    script = """
+import lightning, torch
+class Model(lightning.LightningModule):
+    def training_step(self, dataloader_iter):  # it gets no snapshots
+        next(dataloader_iter)
+        signal.raise_signal(signal.SIGTERM)
+    def configure_optimizers(self):
+        return None
+lightning.Trainer(max_epochs=1, logger=False).fit(Model(), torch.utils.data.DataLoader(range(9)))
+"""
+    assert [incident.signal for incident in run_job(script, max_infrastructure=0).incidents] == [signal.SIGTERM]

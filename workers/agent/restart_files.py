@@ -10,6 +10,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from functools import cached_property
 from itertools import takewhile
@@ -85,7 +86,9 @@ class RestartFiles:
 
     def skip_checkpoint(self, resume: ResumePolicy, tick: Tick) -> None:
         """Only follow the saves, in case a later training has no snapshots."""
-        self._start_watch(OwnCheckpoints(self._files, resume.when, self._say), Choice())
+        own = OwnCheckpoints(self._files, resume.when, self._say)
+        own.save(replace(own.record, has_started=True))  # or a later start of a retry would fetch its parent's older checkpoint
+        self._start_watch(own, Choice())
         text = "starts without restart.resume.args, because each of its trainings so far has had snapshots"
         self._say(f"generation {self.order.generation} {text}", EventReason.RESTORING)
 

@@ -31,7 +31,7 @@ def hook_lightning(module: Any) -> None:
 def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) -> Any:
     from keepstep.frameworks.trainers.support import remove_patches
     from keepstep.lightning import KeepStep
-    from keepstep.rank.protection import leave_trainer
+    from keepstep.rank.protection import leave_trainer, note_termination
 
     is_asked = any(isinstance(callback, KeepStep) and not is_added(callback) for callback in trainer.callbacks)
     if not is_asked and step_aside_in_thread():
@@ -45,6 +45,8 @@ def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) ->
         result = fit(trainer, *args, **options)
     finally:
         _fitting.clear()
+        if getattr(trainer, "received_sigterm", False):  # Lightning then exits with code 0
+            note_termination()
     leave_trainer()
     if find_script_run() is None:
         remove_patches(trainer)
