@@ -258,7 +258,8 @@ class Stages:
             self._warn_for_place(OTHER_VALUES, names or changed_settings)
         elif self.is_automatic:
             follows_new_stage = self._current < max(self._handover.used)  # it may build on that one
-            if follows_new_stage or any(other.command == saved.key.command for other in siblings):
+            may_be_next_trial = bool(self.caller.loops) and not key.loops and self._has_finished(saved.key)  # if the loop skips that one
+            if follows_new_stage or may_be_next_trial or any(other.command == saved.key.command for other in siblings):
                 self._warn_for_place(BY_ORDER, [])
         elif saved.key in siblings:
             self._warn_for_place(BY_ORDER, [])

@@ -170,3 +170,15 @@ def test_a_long_search_steps_down(run_job: Any) -> None:
     report, steps = run_job(TRIALS, "exec env DRAWN1=mn python train.py abcdefghik")
     assert (report.outcome, report.generation, len(steps)) == ("SUCCEEDED", 1, 10), report.message
     assert "already hold 10 trainings" in report.protection.report.reason
+
+
+@exhaustive
+def test_a_loop_that_skips_its_finished_trial_gets_a_warning(run_job: Any) -> None:
+    loop = """
+for config in [object(), object()][generation:]:
+    train("a")
+    run._session.end_stage()
+    generation or os.killpg(0, 9)
+"""
+    report, _ = run_job(TRIALS.partition("list(map(train")[0] + loop, "exec python train.py")
+    assert any("cannot compare" in event.message for event in report.events)

@@ -20,7 +20,7 @@ from typing import Any
 from keepstep.frameworks.tensorflow.keras_call import FitCall
 from keepstep.frameworks.trackers.identity import is_restart
 from keepstep.frameworks.trainers.hyperparameters import describe_keras
-from keepstep.frameworks.trainers.stepping_down import note_own_resume
+from keepstep.frameworks.trainers.stepping_down import note_own_resume, warn_if_place_resumed
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import read_environment
@@ -90,6 +90,7 @@ class _FitBackups:
 
     def fit(self) -> Any:
         call = self._call
+        warn_if_place_resumed()
         self._pass_other_trials()
         is_finished = self._restore()
         earlier = list(self._logs)

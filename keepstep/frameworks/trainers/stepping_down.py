@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, astuple, dataclass
@@ -33,7 +32,7 @@ if TYPE_CHECKING:
     from keepstep.rank.session import Session
 
 _ENDED = "The snapshots of this training end at its step {step}. A failure repeats all later steps, unless it has its own checkpoints. {}"
-_resumes: Counter[str] = Counter()  # by place in the script
+_resumed_places: set[str] = set()  # in the script
 
 
 @dataclass
@@ -52,6 +51,7 @@ class StepDown:
         self.hyperparameters = given = hyperparameters or Hyperparameters()
         is_strict = given.is_automatic and read_environment().place.world_size == 1  # all ranks need the same key
         self.key = next_training_key(given.hashes if is_strict else "")
+        warn_if_place_resumed()
         self.has_abandoned = False
         folder = find_records()
         self._file = folder and folder / blake2b(self.key.encode(), digest_size=8).hexdigest()
@@ -109,11 +109,17 @@ class StepDown:
 
 
 def note_own_resume() -> None:
-    """Call it when a training without snapshots resumes. If its place has done so before, it may be a trial of a search."""
+    """Call it when a training without snapshots resumes."""
+    _resumed_places.add(find_caller().key.place)
+
+
+def warn_if_place_resumed() -> None:
+    """Call it when a training begins. If an earlier one has resumed at its place, that may have been another trial of a search."""
+    if not _resumed_places:
+        return
     caller, environment = find_caller(), read_environment()
     place = caller.key.place
-    _resumes[place] += 1
-    if place and _resumes[place] > 1 and environment.shm:
+    if place and place in _resumed_places and environment.shm:
         leave_note(
             environment.shm, environment.place.rank, EventReason.STATE_CHANGED, place + BY_ORDER, BY_ORDER.format(label=caller.label)
         )

@@ -74,3 +74,11 @@ def test_a_model_with_too_many_fits_steps_down(search: Any, shm: Path) -> None:
     _, before = search("keras", "0.01x1 " * 3, MAX_FITS="2")
     assert "first 2 fits" in NodeFiles(shm).protection(0).read_text()
     assert search("keras", "0.01x1 " * 3, step=4, MAX_FITS="2")[1][-1] == before[-1]
+
+
+@exhaustive
+@pytest.mark.parametrize("library", ["transformers", "keras"])
+def test_a_fallback_warns_when_the_second_trial_begins(search: Any, shm: Path, library: str) -> None:
+    search(library, "0.1x1", FALL_BACK="1")
+    search(library, "0.1x1 0.2x1", FALL_BACK="1")
+    assert "cannot compare" in note_texts(shm, "StateChanged")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.workers.agent.test_nested_launchers import run_job
+from tests.workers.agent.shell_jobs import run_job
 
 TRAINS = """
 import os, sys, numpy, keepstep

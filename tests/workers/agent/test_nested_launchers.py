@@ -7,18 +7,15 @@ import math
 import sys
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from keepstep.client.commands import words
 from keepstep.rank.claim import rank_mismatch
 from keepstep.snapshot.writer import RankPosition
-from tests.workers.local_agents import led_spec
-from tests.workers.local_group import coordinated
+from tests.workers.agent.shell_jobs import run_job
 from tests.workers.local_ranks import ranked
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.group import Stage
 from workers.policy.verdict import judge
 from workers.policy.watching import settled
 
@@ -79,21 +76,6 @@ from keepstep.rank.nested_launch import run_rank_process
 run_rank_process(sys.argv[1:], os.environ)
 """
 exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
-
-
-def run_job(home: Path, script: str, **changes: Any) -> tuple[list[str], list[FailureClass], str]:
-    """Run a job to its end. Return the lines of its file "results", the classes of its incidents, and its logs."""
-
-    async def case(patch: pytest.MonkeyPatch) -> list[FailureClass]:
-        async with coordinated(led_spec(home, **changes), patch, script) as group:
-            await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, within=400)
-            return [incident.kind for incident in group.coordinator.group.incidents]
-
-    with pytest.MonkeyPatch.context() as patch:
-        classes = asyncio.run(case(patch))
-    logs = "".join(file.read_text() for file in sorted(home.rglob("rank-*.log")))
-    assert (home / "work/results").exists(), logs
-    return (home / "work/results").read_text().splitlines(), classes, logs
 
 
 @pytest.mark.slow
