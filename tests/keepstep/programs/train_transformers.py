@@ -138,6 +138,7 @@ kind = next((each for each in (Wrapping, OwnLoop, OwnTrain) if each.__name__ in 
 optimizer = Projecting(net.parameters(), 0.01) if "projector" in options else None
 data = Stream() if "stream" in options else rows
 trainer = kind(net, arguments, train_dataset=data, eval_dataset=rows[:2], callbacks=[events], optimizers=(optimizer, None))
+OUT.mkdir(exist_ok=True)  # the Trainer creates it only on rank 0
 (OUT / "log.txt").touch()
 if "rounds" in options:
     run = keepstep.start()
