@@ -196,7 +196,7 @@ def require_protection(report: ProtectionReport) -> None:
     if environment.shm is None or threading.get_native_id() in _stepped_aside:
         return
     files, rank = NodeFiles(environment.shm), environment.place.rank
-    with contextlib.suppress(OSError, ValueError), contextlib.closing(StatusPage.open(files.status_page(rank))) as board:
+    with contextlib.suppress(OSError, ValueError), _open_status_page(environment) as board:
         status = board.read()
         is_covered = files.protection(rank).exists() or (_is_reporting(status) and status.restored_at)
         if is_covered and not status.has_left_trainer:

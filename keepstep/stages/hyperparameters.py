@@ -12,10 +12,14 @@ from hashlib import blake2b
 class Hyperparameters:
     """``hashes`` has "name:hash" for each group of values, separated by spaces.
 
-    ``is_automatic``: neither the script nor the job has asked for snapshots. Then a state with other values is never restored."""
+    ``is_automatic``: neither the script nor the job has asked for snapshots."""
 
     hashes: str = ""
     is_automatic: bool = False
+
+    def must_match(self, world_size: int) -> bool:
+        """Return whether a state with other values is refused. Several ranks only warn, because a value may differ on just one."""
+        return self.is_automatic and world_size == 1
 
     def add(self, **readers: Callable[[], object]) -> Hyperparameters:
         """Return a copy with further groups. One that is empty or cannot be read is left out."""

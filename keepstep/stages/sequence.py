@@ -319,8 +319,7 @@ class Stages:
         keys = [resolve_aliases(key, caller.aliases) for key in keys]
         if (index := find_stage(caller.key, keys, self._handover.used)) is not None:
             return index, False
-        is_strict = self.upcoming.is_automatic and self._environment.place.world_size == 1  # a value may differ on only some ranks
-        if caller.key.hyperparameters and not is_strict:
+        if caller.key.hyperparameters and not self.upcoming.must_match(self._environment.place.world_size):
             return self._find(replace(caller, key=replace(caller.key, hyperparameters="")), keys, saved)
         index = guess_stage(caller.key, keys, self._handover.used)
         return (index, True) if index == len(keys) - 1 and not self._has_finished(saved[-1]) else (None, False)

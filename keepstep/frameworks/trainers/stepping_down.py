@@ -49,8 +49,8 @@ class StepDown:
 
     def __init__(self, hyperparameters: Hyperparameters | None = None) -> None:
         self.hyperparameters = given = hyperparameters or Hyperparameters()
-        is_strict = given.is_automatic and read_environment().place.world_size == 1  # all ranks need the same key
-        self.key = next_training_key(given.hashes if is_strict else "")
+        must_match = given.must_match(read_environment().place.world_size)
+        self.key = next_training_key(given.hashes if must_match else "")
         warn_if_place_resumed()
         self.has_abandoned = False
         folder = find_records()
