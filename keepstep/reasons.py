@@ -122,6 +122,9 @@ class EventReason(StrEnum):
     LOOP_STARTS_OVER = "LoopStartsOver"  # the loop ignores the restored step, so the job trains too long
     RANKS_NOT_JOINED = "RanksNotJoined"  # each JAX rank seems to train its own model
     WORK_SKIPPED = "WorkSkipped"  # the failure interrupted work after `run.step()`, which is not repeated
+    RESUME_VERIFIED = "ResumeVerified"  # a step that was repeated after a restart had the same result
+    RESUME_UNVERIFIED = "ResumeUnverified"  # no repeated step was compared after a restart, or the comparison has no clear answer
+    RESUME_DIFFERS = "ResumeDiffers"  # a step that was repeated after a restart had another result
     CURVE_JUMPED = "CurveJumped"  # a loss or a learning rate did not continue where it was before a restart
     LONG_PAUSE = "LongPause"  # no step for a while. The message says which rank is busy and where, which GPU is not free, or for how long
     STAGE_STARTED = "StageStarted"  # the script begins another training
@@ -167,6 +170,7 @@ WARNINGS: dict[str, Affects] = {
     EventReason.STATE_CHANGED: Affects.EVERY_RESUME,
     EventReason.LOOP_STARTS_OVER: Affects.EVERY_RESUME,
     EventReason.RANKS_NOT_JOINED: Affects.EVERY_RESUME,
+    EventReason.RESUME_DIFFERS: Affects.ONE_RESUME,
     EventReason.CURVE_JUMPED: Affects.ONE_RESUME,
     EventReason.WORK_SKIPPED: Affects.ONE_RESUME,
     EventReason.STARTED_OVER: Affects.NO_RESUME,

@@ -97,6 +97,12 @@ class NodeFiles:
     def snapshot(self, rank: int | str, slot: int | str) -> Path:
         return self.shm / f"snap-{rank}-{slot}"
 
+    def sketch(self, rank: int, slot: int) -> Path:
+        return self.shm / f"sketch-{rank}-{slot}"
+
+    def verification(self, rank: int) -> Path:
+        return self.shm / f"verification-{rank}.json"
+
     def error(self, rank: int) -> Path:
         return self.shm / f"error-{rank}.json"
 

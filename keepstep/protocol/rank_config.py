@@ -31,6 +31,7 @@ class RestoreFrom:
     staged: str | None
     world_size: int | None = None  # if another number of ranks took the snapshots
     source_folders: list[str] | None = None  # for the state of ``start_from``: where the files that it names may be
+    newest_step: int | None = None  # of a newer state that is held, while the steps up to it are repeated to verify the resume
 
 
 @dataclass(frozen=True)
@@ -54,6 +55,7 @@ class RankConfig:
     unprotected: bool = False  # the job asks for no checkpoints, so it may train without room for a snapshot
     stop_at: int | None = None  # the launcher asks the rank to pause after this step
     min_protection: ProtectionLevel = ProtectionLevel.NONE  # the rank refuses to train with less
+    verifies: bool = True  # the rank records sketches, and compares a repeated step
 
     @property
     def launched(self) -> bool:
@@ -106,7 +108,8 @@ def _whole(text: str) -> int:
 
 def _restore(text: str) -> RestoreFrom:
     value = json.loads(text)
-    return RestoreFrom(int(value["step"]), str(value["source"]), value.get("staged"), value.get("world_size"), value.get("source_folders"))
+    optional = {name: value.get(name) for name in ("staged", "world_size", "source_folders", "newest_step")}
+    return RestoreFrom(int(value["step"]), str(value["source"]), **optional)
 
 
 class _Variable(NamedTuple):
@@ -147,4 +150,5 @@ _VARIABLES = {  # by field of RankConfig
     "stop_at": _Variable(STOP_VARIABLE, _whole, _WHOLE),
     "min_protection": _Variable("KEEPSTEP_MIN_PROTECTION", ProtectionLevel, default=ProtectionLevel.NONE),
     "unprotected": _Variable("KEEPSTEP_UNPROTECTED", lambda text: text == "True", default=False),
+    "verifies": _Variable("KEEPSTEP_VERIFIES", lambda text: text == "True", default=True),
 }

@@ -211,6 +211,7 @@ class RestoreOrder:
     url: str | None = None  # checkpoint folder, if the source is storage
     world_size: int | None = None  # if another number of ranks saved it
     pending: bool = False
+    newest_step: int | None = None  # see ``RestoreFrom``
 
 
 @dataclass(frozen=True)

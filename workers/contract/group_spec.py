@@ -57,6 +57,7 @@ class RestartPolicy:
     resume: ResumePolicy | None = None
     min_protection: str = "none"  # a ProtectionLevel
     keep_gb: float = 10.0
+    verification: Literal["warn", "pause", "skip"] = "warn"
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ from typing import Annotated
 from keepstep.protocol.protection import FirstUpdate, ProtectionReport
 from keepstep.protocol.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
 from keepstep.protocol.sanitizing import Limits, Metric
+from keepstep.protocol.verification import Verification
 from keepstep.rank.roles import serves
 from keepstep.reasons import Reason
 from workers.contract.names import short_id
@@ -300,6 +301,9 @@ class Incident:
     recovery_seconds: float | None = None  # until the first new step; without reported steps, until the launch
     recovered_at: float | None = None
     number: int = 0  # counts the attempt's restarts of single ranks, from 1; 0: the failure ended the generation
+    verification: Verification | None = None  # None until the resume has a verdict
+    verification_detail: str = ""
+    verification_steps: int = 0  # repeated on purpose. With ``lost_steps``, they add up to ``last_step - resumed_step``
 
     @property
     def key(self) -> tuple[int, int, int]:
@@ -311,6 +315,16 @@ class Incident:
         """The incident in one line."""
         follows = ": ".join(filter(None, (FOLLOW_UPS[self.action], self.action_reason)))
         return "; ".join(filter(None, (f"{self.kind}: {self.evidence}", self.hint, follows)))
+
+
+@dataclass(frozen=True)
+class ResumeResult:
+    """What the verification of one resume has found on all ranks. The fields mean the same as in an ``Incident``."""
+
+    generation: int  # that resumed
+    verification: Verification | None
+    verification_detail: str = ""
+    verification_steps: int = 0
 
 
 TERM_NUMBERS = 1_000_000_000  # report and event numbers per coordinator term
@@ -405,4 +419,5 @@ class GroupReport:
     timesheet: Timesheet | None = None  # likewise; it grows without a new ``version``
     run_ended: RunEnded | None = None  # the outcome that an earlier attempt left in storage
     protection: ProtectionState | None = None  # None from coordinators of 0.2
+    resumes: Annotated[tuple[ResumeResult, ...], Limits(200)] = ()  # of this attempt, oldest first
     schema: int = SCHEMA

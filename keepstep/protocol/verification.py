@@ -1,0 +1,115 @@
+"""The files with which a resume is verified: the sketch of the step after a snapshot, and a rank's verdict on its repetition.
+
+A sketch file is [size and checksum][header as JSON][newline][body]. Agents read the header and carry the file. Only ranks read the body.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import struct
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+import xxhash
+
+from keepstep.compat import StrEnum
+from keepstep.protocol.node_files import NodeFiles, read_rank_file, read_rank_json
+from keepstep.protocol.sanitizing import Limits, parse_json, sanitize
+
+RANK_SLOTS = 5  # for the three snapshots that a rank may hold, the one that it is taking, and its newest checkpoint
+DELIVERED_SLOT = RANK_SLOTS  # an agent fills it from storage or from another node
+MAX_DETAIL = 600  # characters
+_PREFIX = struct.Struct("<IQ")
+
+
+class Verification(StrEnum):
+    """How a repeated step compares with its first run."""
+
+    EXACT = "exact"
+    CLOSE = "close"  # within rounding
+    UNVERIFIED = "unverified"
+    DIFFERS = "differs"
+
+    @property
+    def has_passed(self) -> bool:
+        return self in (Verification.EXACT, Verification.CLOSE)
+
+
+@dataclass(frozen=True)
+class StepVerdict:
+    """The result of verifying the resume of ``generation``. ``step``: the job's step that was compared; None if there was none.
+
+    ``detail`` is a sentence without its period. It says what was compared, which part differs first, or why there is no answer."""
+
+    generation: int
+    verification: Verification
+    step: int | None
+    detail: Annotated[str, Limits(MAX_DETAIL)]
+
+
+@dataclass(frozen=True)
+class SketchHeader:
+    """Describes the sketch of ``step``, the first one that changed the weights after the snapshot of ``base_step``."""
+
+    base_step: int
+    step: int
+    generation: int  # that took this snapshot
+    world_size: int
+    step_seconds: float
+    last_verification: Verification | None  # this rank's newest verdict for this job and stage, apart from UNVERIFIED
+
+
+@dataclass(frozen=True)
+class SketchFile:
+    header: SketchHeader
+    body: bytes
+
+    def pack(self) -> bytes:
+        content = json.dumps(vars(self.header)).encode() + b"\n" + self.body
+        return _PREFIX.pack(len(content), xxhash.xxh3_64_intdigest(content)) + content
+
+
+def parse_sketch(data: bytes) -> SketchFile | None:
+    """Return None for anything but a whole sketch."""
+    try:
+        size, checksum = _PREFIX.unpack_from(data)
+        content = data[_PREFIX.size : _PREFIX.size + size]
+        if xxhash.xxh3_64_intdigest(content) != checksum:
+            return None
+        header, _, body = content.partition(b"\n")
+        return SketchFile(sanitize(SketchHeader, parse_json(header, "the sketch"), "the sketch")[0], body)
+    except (struct.error, ValueError):
+        return None
+
+
+def read_sketch(shm: Path, rank: int, slot: int) -> SketchFile | None:
+    try:
+        return parse_sketch(read_rank_file(NodeFiles(shm).sketch(rank, slot)))
+    except OSError:
+        return None
+
+
+def read_sketches(shm: Path, rank: int) -> dict[int, SketchFile]:
+    """Return a rank's sketches on this node by ``base_step``. Of two for one step, that of the later generation counts."""
+    found = filter(None, (read_sketch(shm, rank, slot) for slot in range(DELIVERED_SLOT + 1)))
+    return {sketch.header.base_step: sketch for sketch in sorted(found, key=lambda sketch: sketch.header.generation)}
+
+
+def write_sketch(shm: Path, rank: int, slot: int, sketch: SketchFile) -> None:
+    """Overwrite a slot. Raises OSError."""
+    file = os.open(NodeFiles(shm).sketch(rank, slot), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
+    try:
+        os.pwrite(file, sketch.pack(), 0)
+    finally:
+        os.close(file)
+
+
+def read_verdict(shm: Path, rank: int, generation: int) -> StepVerdict | None:
+    """Return None until the rank has given its verdict. It gives at most one in each generation."""
+    try:
+        verdict: StepVerdict = read_rank_json(NodeFiles(shm).verification(rank), StepVerdict)
+    except (OSError, ValueError):
+        return None
+    return verdict if verdict.generation == generation else None
