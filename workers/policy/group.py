@@ -207,6 +207,7 @@ class Group:
     unfetched: tuple[int, ...] = ()  # steps that could not be completed from the nodes' memory in this recovery
     checkpoints: tuple[CheckpointRecord, ...] = ()  # committed by this attempt, oldest first
     pruned: tuple[str, ...] = ()  # urls that retention removed
+    kept_step: int | None = None  # of the state from before a resume that differed; retention keeps its checkpoint
     checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
     checkpointing: CheckpointState = field(default_factory=CheckpointState)
     ranks: tuple[RankReport, ...] = ()  # newest reports of training ranks, also while agents do not respond
