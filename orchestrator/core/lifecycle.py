@@ -27,6 +27,7 @@ from orchestrator.core.model import Attempt, GroupView, Job, Presence
 from orchestrator.core.reports import learn, tell_problem
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.unsaved_work import unsaved_remark
+from orchestrator.core.verification import WHY_PAUSED, give_up_verdicts
 from orchestrator.core.without_group import continues_from, keep_held, requeue, resume, run_limit, run_timeout_text, suspend, without_group
 from workers.contract.group_spec import grace_period
 from workers.contract.messages import GroupPhase, GroupReport, Outcome
@@ -233,6 +234,8 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
         return False
     wanted = "suspend requested" if d.job.desired is Desired.SUSPEND else "resume requested, which takes effect once it is suspended"
     wanted = d.hold.why if d.hold and d.job.desired is Desired.RUN else wanted
+    if d.job.is_paused_by_verification:
+        wanted = WHY_PAUSED
     if (reason := _why_suspending(d)) is Reason.TAKEN_DOWN:
         wanted = "`keepstep down` or an upgrade stops its cluster"
     d.job_is(d.job.state, reason, _ending_text(f"{wanted}; saving its state and ending its ranks", seen))
@@ -374,6 +377,7 @@ def _removing(d: JobDecision, view: GroupView, removed: bool, problem: str | Non
         return
     elif removed and view.presence is Presence.ABSENT:
         d.attempt_is(AttemptState.ENDED)
+        give_up_verdicts(d)
         if not job.state.final:
             _settle(d)
         return
@@ -406,6 +410,8 @@ def _settle(d: JobDecision) -> None:
     elif attempt.outcome in (Outcome.LOST, None) and (verdict := give_up(job, attempt, d.now)) is not None:
         # Without an outcome, the group may have spent the budget and disappeared before it could report that.
         d.job_is(JobState.FAILED, verdict[0], verdict[1] + unsaved_remark(job, attempt), ended_at=attempt.ended_at)
+    elif job.is_paused_by_verification:
+        suspend(d, f"suspended, because {WHY_PAUSED}; read its warning, and run `keepstep resume {job.id}` to train on")
     elif job.desired is Desired.SUSPEND:
         suspend(d, "suspended; all its processes have ended")
     elif hold := (at_rung(job) if attempt.reason == Reason.AT_RUNG else d.hold):

@@ -108,6 +108,7 @@ class Job:
     stop_at: int | None = None  # the step of its next rung; for a trial, the one by which it had reached its target
     message_source: str = CONTROL  # as for an event
     protection: ProtectionState = field(default_factory=ProtectionState)
+    paused_attempt: int | None = None  # the newest one that the reconciler has suspended, because a resume differed
 
     @property
     def kind(self) -> Literal["job", "sweep", "study"]:
@@ -124,6 +125,10 @@ class Job:
         return self.spec.trial is not None and self.stop_at is not None and self.spec.success.steps is None
 
     @property
+    def is_paused_by_verification(self) -> bool:
+        return self.desired is Desired.SUSPEND and self.paused_attempt == self.attempt
+
+    @property
     def preemptible(self) -> bool:
         return self.turn.can_resume is True if self.spec.preemptible == "auto" else self.spec.preemptible
 
@@ -135,11 +140,12 @@ class Job:
 
 @dataclass(frozen=True)
 class ReportIntake:
-    """What the server remembers of an attempt's reports to validate the next ones."""
+    """What the server remembers of an attempt's reports to validate and complete the next ones."""
 
     released: tuple[NodePlace, ...] = ()  # its former nodes, which its incidents may still name
     event_size: int = 0  # characters that its events take
     problems: tuple[str, ...] = ()  # each has had its event
+    awaiting_verdict: tuple[Incident, ...] = ()  # recovered, but the verification of their resume has not ended
 
 
 @dataclass(frozen=True)

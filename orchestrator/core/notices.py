@@ -25,6 +25,7 @@ class NoticeEvent(StrEnum):
     JOB_SUCCEEDED = "JobSucceeded"
     JOB_FAILED = "JobFailed"
     LONG_PAUSE = "LongPause"
+    RESUME_DIFFERS = "ResumeDiffers"
     CURVE_JUMPED = "CurveJumped"
     COST_WARNING = "CostWarning"
     COST_LIMIT_REACHED = "CostLimitReached"
@@ -75,20 +76,23 @@ def about_nodes(events: Iterable[NodeEvent]) -> list[Notice]:
 
 
 def about_job(step: JobStep) -> list[Notice]:
-    """Return notices if a curve has jumped, a pause has become long, or the job succeeds or fails.
+    """Return notices if a resume seems wrong, a pause has become long, or the job succeeds or fails.
 
-    They leave out the job's message, which may quote the script's output. A sweep or study speaks for its members."""
+    They leave out the job's message, which may quote the script's output. A sweep or study speaks for its members, unless one
+    now waits for its user."""
     job = step.job
-    if job.member_of:
+    if job.member_of and not job.is_paused_by_verification:
         return []
     notices: list[Notice] = []
 
     def add(at: float, event: NoticeEvent, text: str) -> None:
         notices.append(Notice(at, event, text, job_id=job.id, project=job.project))
 
-    for event in [event for event in step.events if event.reason == EventReason.CURVE_JUMPED][-1:]:
-        quote = json.dumps(cut_text(event.message, QUOTED), ensure_ascii=False)  # so that the text cannot end its quote or its line
-        add(event.at, NoticeEvent.CURVE_JUMPED, f"Job {job.name} reports: {quote}. See `keepstep events {job.id}`.")
+    reports = "is being suspended. It reports" if job.is_paused_by_verification else "reports"
+    for kind in (NoticeEvent.RESUME_DIFFERS, NoticeEvent.CURVE_JUMPED):
+        for event in [event for event in step.events if event.reason == kind][-1:]:
+            quote = json.dumps(cut_text(event.message, QUOTED), ensure_ascii=False)  # so that the text cannot end its quote or its line
+            add(event.at, kind, f"Job {job.name} {reports}: {quote}. See `keepstep events {job.id}`.")
     for event in step.events:
         if is_long_pause(event):
             add(event.at, NoticeEvent.LONG_PAUSE, f"Job {job.name} is not training. {event.message}. See `keepstep events {job.id}`.")

@@ -15,6 +15,7 @@ from orchestrator.core.model import Event, attempt_source
 from orchestrator.core.pace import Behind
 from orchestrator.core.scheduling.turns import next_turn
 from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.verification import pause_if_differs, record_incidents
 from workers.contract.messages import TERM_NUMBERS, Failure, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, Outcome
 from workers.policy.group import KEPT_INCIDENTS
 from workers.policy.incidents import recovered, resumed, resumed_by_script, with_later_loss
@@ -71,6 +72,7 @@ def learn(d: JobDecision, report: GroupReport) -> None:
     d.learn(turn=next_turn(d.job, d.attempt, report, d.now))
     if report.started_at is not None:
         _close(d, report, report.started_at)
+    pause_if_differs(d, report)
 
 
 def _release_nodes(d: JobDecision, nodes: NodeReport) -> None:
@@ -101,7 +103,7 @@ def _record_news(d: JobDecision, report: GroupReport) -> None:
         d.tell(
             EventReason.RECORD_INCOMPLETE, f"{missed} events of attempt {report.attempt} are lost: its coordinator keeps only the newest"
         )
-    d.record(new_events, tuple(incidents), checkpoints, report.pruned, checks)
+    d.record(new_events, (), checkpoints, report.pruned, checks)
     event_size = seen.intake.event_size + sum(EVENT_OVERHEAD + len(event.message) for event in events)
     d.learn_attempt(
         intake=replace(seen.intake, event_size=event_size),
@@ -109,6 +111,7 @@ def _record_news(d: JobDecision, report: GroupReport) -> None:
         checkpoints_seen=checkpoints[-1].committed_at if checkpoints else seen.checkpoints_seen,
         checks_seen=checks[-1].at if checks else seen.checks_seen,
     )
+    record_incidents(d, report, incidents)
 
 
 def _behind(records: tuple[T, ...], times: list[float], saved: float | None) -> tuple[T, ...]:
@@ -151,9 +154,11 @@ def known_open(old: tuple[Incident, ...], new: tuple[Incident, ...]) -> tuple[In
 def _close(d: JobDecision, report: GroupReport, recovered_at: float) -> None:
     """Close the incidents that earlier attempts left open, since this attempt has trained."""
     earlier = [i for i in d.job.open_incidents if i.attempt < report.attempt]
+    if not earlier:
+        return
     closed = (recovered(resumed(i, report.resumed_step, report.restored_from), recovered_at) for i in earlier)
     later = d.job.protection.later_stage
-    d.record(incidents=tuple(with_later_loss(i, later) if report.counted_step is None else _with_counted(i, report) for i in closed))
+    record_incidents(d, report, (with_later_loss(i, later) if report.counted_step is None else _with_counted(i, report) for i in closed))
     d.learn(open_incidents=tuple(i for i in d.job.open_incidents if i not in earlier))
 
 

@@ -12,6 +12,7 @@ from orchestrator.core.actions import JobStep
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.verification import give_up_verdicts
 from workers.contract.messages import Outcome
 
 FORGOTTEN = "the database was restored from a backup that is older than the end of this attempt"
@@ -27,6 +28,7 @@ def catch_up(job: Job, attempt: Attempt | None, number: int, generation: int, no
     if attempt is not None and attempt.state is not AttemptState.ENDED:
         d.attempt_is(AttemptState.REMOVING)
         d.attempt_is(AttemptState.ENDED, outcome=attempt.outcome or Outcome.LOST, message=attempt.message or FORGOTTEN, ended_at=now)
+        give_up_verdicts(d)
         return d.step()
     wanted = job.spec.resources
     newest = Attempt(job.id, number, AttemptState.ENDED, (), wanted.cpus_per_node, wanted.gpus_per_node, wanted.memory_gb, now)

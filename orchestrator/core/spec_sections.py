@@ -229,6 +229,11 @@ class Restart(Section):
         description="GiB for copies of the files that restarts overwrite, 0 to 100000. Also the largest checkpoint of `resume` of which"
         " KeepStep keeps a backup.",
     )  # fmt: skip
+    verification: Literal["warn", "pause", "skip"] = Field(
+        default="warn",
+        description="What happens if a step that is repeated after a restart has another result. warn: train on. pause: suspend the job."
+        " skip: compare nothing, for a script that is random by itself.",
+    )
 
     @property
     def window_s(self) -> float:

@@ -30,7 +30,7 @@ CLUSTER_EVENTS = (NoticeEvent.BREAKER_TRIPPED, NoticeEvent.BREAKER_RESET, Notice
 SETTING = "webhook_url"  # the name of the target that stands for this setting
 SETTING_EVENTS = (
     NoticeEvent.JOB_FAILED, NoticeEvent.CURVE_JUMPED, NoticeEvent.NODE_CORDONED, NoticeEvent.NODE_DRAINING, NoticeEvent.NODE_UNCORDONED,
-    NoticeEvent.NODE_LOST, *CLUSTER_EVENTS,
+    NoticeEvent.NODE_LOST, NoticeEvent.RESUME_DIFFERS, *CLUSTER_EVENTS,
 )  # fmt: skip
 
 

@@ -29,7 +29,7 @@ MEANINGS = {
     "save": "pauses to save progress",
     "between": "evaluation and the like",
     "lost": "restarts, and work that was done twice",
-    "setup": "before the first step and after the last",
+    "setup": "before the first step and after the last, and steps that verify a resume",
     "nodes": "installing packages, copying inputs, and planned moves",
     "unused": "GPUs that a job held, but did not use",
     "spare": "nodes that stand by for a faster recovery",

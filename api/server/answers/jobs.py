@@ -117,7 +117,8 @@ def incident_answer(incident: Incident, warnings: Sequence[Event]) -> answers.In
         "stacks": {str(rank): stack for rank, stack in incident.stacks.items()}, "last_step": incident.last_step,
         "resumed_step": incident.resumed_step, "lost_steps": incident.lost_steps, "restored_from": incident.restored_from.value,
         "phases_ms": incident.phases_ms, "recovery_seconds": incident.recovery_seconds, "recovered_at": utc_or_none(incident.recovered_at),
-        "advice": recovery_advice(incident),
+        "advice": recovery_advice(incident), "verification": incident.verification.value if incident.verification else None,
+        "verification_detail": incident.verification_detail, "verification_steps": incident.verification_steps,
     }  # fmt: skip
 
 

@@ -107,19 +107,21 @@ def incidents(job: JobRef, stacks: Stacks = False, as_json: AsJson = False, stat
         show.items_as_json(items)
         return
     shown = show.listing(
-        ["AT", "CAUSE", "CLASS", "RANK", "ACTION", "LOST", "FROM", "TOOK", "MESSAGE"],
+        ["AT", "CAUSE", "CLASS", "RANK", "ACTION", "LOST", "FROM", "TOOK", "RESUME", "MESSAGE"],
         [
             [show.when(i["at"]), i["cause"], i["class"], i["blamed_rank"], i["action"], "unknown" if i["warnings"] else i["lost_steps"],
-             _name_source(i), format_duration(i["recovery_seconds"]), mark_source(i["message"])]
+             _name_source(i), format_duration(i["recovery_seconds"]), i.get("verification"), mark_source(i["message"])]
             for i in items
         ],
-        ("RANK", "LOST", "TOOK", "ACTION", "FROM", "MESSAGE", "CLASS"),
+        ("RANK", "LOST", "TOOK", "RESUME", "ACTION", "FROM", "MESSAGE", "CLASS"),
     )  # fmt: skip
     if items and "MESSAGE" not in shown:
         print()
         show.line(f"Newest: {mark_source(items[-1]['message'])}")
         if len(items) > 1:
             show.line("`keepstep events JOB` describes the earlier ones.")
+    for incident in [i for i in items if i.get("verification")][-1:]:
+        show.line(_describe_verification(incident))
     for incident in [i for i in items if i.get("advice")][-1:]:  # an older server gives none
         show.line(f"After the failure in generation {incident['generation']}: {incident['advice']}")
     for text in dict.fromkeys(show.format_event(warning) for i in items for warning in i["warnings"]):
@@ -160,6 +162,13 @@ def ranks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> N
                 for r in items
             ],
         )  # fmt: skip
+
+
+def _describe_verification(incident: Incident) -> str:
+    steps = incident["verification_steps"]
+    cost = f", {steps} step{'' if steps == 1 else 's'} repeated on purpose" if steps else ""
+    result = f"Resume after generation {incident['generation']}: {incident['verification']}{cost}"
+    return f"{result}. {mark_source(incident['verification_detail'])}"
 
 
 def _name_source(incident: Incident) -> str:

@@ -45,7 +45,14 @@ class Incident(_Blame):
     resumed_step: int | None
     """The step from which training resumed."""
     lost_steps: int | None
-    """Finished steps that were repeated or never saved. With `warnings`, more may be lost."""
+    """Finished steps that were repeated or never saved, apart from `verification_steps`. With `warnings`, more may be lost."""
+    verification: Literal["exact", "close", "differs", "unverified"] | None
+    """How a sample of the state after a repeated step compares with the step's first run. `close`: equal within rounding. null until
+    the job has resumed and the comparison has ended, which may be after `recovered_at`."""
+    verification_detail: str
+    """What was compared, which part differs first, or why the resume is unverified."""
+    verification_steps: int
+    """Steps that were saved, and repeated only for the comparison."""
     warnings: list[Event]
     """The job's warnings that say that this resume may be wrong. `message` names them too."""
     restored_from: Source

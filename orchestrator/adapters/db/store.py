@@ -196,6 +196,8 @@ class SqlStore(JobQueries):
             return step.job
         _require_readable(step)
         status = tuple(name for name in JOBS.columns.keys() if name not in _FIXED + _INTENT + _OF_OTHERS)  # noqa: SIM118
+        if step.job.is_paused_by_verification:  # the only request that the reconciler makes
+            status += ("desired",)
         with writing(self._engine) as connection:
             guard(connection, fence)
             saved = guarded_update(connection, step.job, status)

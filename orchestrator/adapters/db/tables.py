@@ -121,6 +121,7 @@ JOBS = Table(
     Column("references_recorded", Boolean, nullable=False, server_default=false(), index=True),  # servers of 0.2 record none
     Column("message_source", Text, nullable=False, server_default="control"),
     _added_json("protection", "{}"),
+    _number("paused_attempt", null=True),
     Index(None, "kind", "state"),
     Index(None, "member_of", "state", "created_at", "id", "name"),  # lists leave members out
     Index(None, "member_of", "ended_at", "id"),
@@ -259,6 +260,9 @@ INCIDENTS = Table(
     _double("recovery_seconds", null=True),
     _instant("recovered_at", null=True),
     _number("number"),
+    Column("verification", Text, nullable=True, server_default="unverified"),  # servers of 0.2 write none of these three
+    Column("verification_detail", Text, nullable=False, server_default="An earlier release of KeepStep recorded this incident"),
+    Column("verification_steps", BigInteger, nullable=False, server_default=text("0")),
     UniqueConstraint("job_id", "attempt", "generation", "number"),
     sqlite_autoincrement=True,
 )
@@ -410,8 +414,9 @@ PERIODS = Table(
     _instant("day"),  # midnight in UTC
     _json("shares"),
     _double("steps"),
-    *(_double(bucket.value) for bucket in TIMED_BUCKETS if bucket is not Bucket.PREPARING),
+    *(_double(bucket.value) for bucket in TIMED_BUCKETS if bucket not in (Bucket.PREPARING, Bucket.VERIFICATION)),
     Column("preparing", Double, nullable=False, server_default=text("0")),  # servers of 0.1 do not write it
+    Column("verification", Double, nullable=False, server_default=text("0")),  # servers of 0.2 do not write it
     _project(),
     _member_of(),
     Index(None, "member_of"),

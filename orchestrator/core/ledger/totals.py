@@ -22,7 +22,7 @@ WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
         "Save more often: lower checkpoint.snapshot_every_steps and checkpoint.every_seconds, or your script's own interval.",
     ),
     "preparing": ((Bucket.PREPARING,), "Preparing the nodes", "Keep the runtime the same between jobs, or set runtime.inherit."),
-    "startup": ((Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.ENDING), "Starting and ending", ""),
+    "startup": ((Bucket.STARTUP, Bucket.FIRST_STEP, Bucket.VERIFICATION, Bucket.ENDING), "Starting and ending", ""),
     "data_wait": ((Bucket.DATA_WAIT,), "Waiting for data", "Use more data loader workers, or move the data to local disks."),
     "communication": ((Bucket.COMMUNICATION,), "Waiting for other ranks", "Use larger batches or fewer nodes."),
     "checkpoint": ((Bucket.CHECKPOINT,), "Saving state", "Save less often: check the job's `checkpoint` and the script's own saves."),

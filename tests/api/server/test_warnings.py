@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import json
 
+from sqlalchemy import update
+
 from keepstep.client import Client
+from keepstep.protocol.verification import Verification
+from orchestrator.adapters.db.engine import writing
+from orchestrator.adapters.db.tables import INCIDENTS
 from orchestrator.core.job_warnings import MAX_PER_REASON
 from orchestrator.core.model import Job
 from orchestrator.core.states import JobState
@@ -50,6 +55,18 @@ def test_an_incident_in_doubt_does_not_claim_its_lost_steps(server: Running) -> 
     assert "lost 3 steps" in page_text(server, f"{job}/incidents/1/1")
     assert not missing(page_text(server, f"{job}/incidents/2/2"), "back after 36 s, but the resume may be wrong.", "A restart loses <ema>")
     assert page_text(server, f"{job}/incidents").count("The resume may be wrong: WorkSkipped unknown") == 1
+
+
+def test_every_view_of_an_incident_shows_its_verification(server: Running) -> None:
+    job, store = succeeded(server), server.control.store
+    verdict = {"verification": Verification.CLOSE, "verification_detail": "Step 9 of <net> is off by 0.1 %", "verification_steps": 1}
+    with writing(store._engine) as connection:
+        connection.execute(update(INCIDENTS).filter_by(job_id=job.id, generation=1).values(verdict))
+    verified, waiting = Client().incidents(job.id)
+    assert (verified.items() >= verdict.items(), waiting["verification"]) == (True, None)
+    assert "generation 1: close, 1 step repeated on purpose. [job] Step 9 of <net>" in keepstep("incidents", job.id).stdout
+    assert not missing(page_text(server, f"{job.id}/incidents/1/1"), "close", "1 step repeated on purpose", "Step 9 of <net>")
+    assert page_text(server, f"{job.id}/incidents").count("Verification:") == 1
 
 
 def test_many_warnings_of_one_reason_do_not_hide_another(server: Running) -> None:

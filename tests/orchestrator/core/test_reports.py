@@ -7,12 +7,13 @@ from typing import Any
 
 import pytest
 
+from keepstep.protocol.verification import Verification
 from orchestrator.core.actions import JobStep
 from orchestrator.core.group_spec import group_spec
 from orchestrator.core.lifecycle import decide_job
 from orchestrator.core.model import Attempt, Job
-from orchestrator.core.states import JobState
-from tests.orchestrator.make import NOW, ROOTS, attempt, job, seen
+from orchestrator.core.states import AttemptState, Desired, JobState
+from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, seen, spec
 from workers.contract.messages import (
     TERM_NUMBERS,
     CheckpointCheck,
@@ -24,6 +25,7 @@ from workers.contract.messages import (
     Outcome,
     RankReport,
     RankState,
+    ResumeResult,
 )
 from workers.contract.protection import LaterStage, ProtectionState, StartHistory
 from workers.policy.group import KEPT_INCIDENTS
@@ -49,9 +51,10 @@ def checkpoint(step: int, at: float) -> CheckpointRecord:
 
 
 def incident(generation: int, recovered_at: float | None = None) -> Incident:
-    return Incident(
+    failure = Incident(
         "job-aaaaaaaaaaaa", 1, generation, NOW, "signal", FailureClass.UNKNOWN, "x", "restart_in_place", recovered_at=recovered_at
     )
+    return replace(failure, verification=Verification.EXACT) if recovered_at else failure
 
 
 def test_checkpoints_of_an_earlier_clock_are_saved_too() -> None:
@@ -145,3 +148,52 @@ def test_a_crash_loop_saves_every_incident_but_does_not_grow_the_job() -> None:
     for one in incidents:
         assert training.report(GroupPhase.RECOVERING, generation=one.generation, incidents=(one,)).incidents == (one,)
     assert training.job.open_incidents == incidents[-KEPT_INCIDENTS:]
+
+
+CURRENT = {"protection": ProtectionState()}  # coordinators of 0.2 report none
+
+
+def test_a_late_verdict_reaches_all_incidents_of_its_resume() -> None:
+    training = TrainingJob()
+    verified = tuple(incident(generation, NOW + 3) for generation in (2, 3, 4))
+    waiting = tuple(replace(each, verification=None) for each in verified)
+    assert training.report(generation=5, incidents=waiting, **CURRENT).incidents == waiting
+    assert training.report(generation=5, incidents=verified, **CURRENT).incidents == verified
+    assert training.attempt.intake.awaiting_verdict == ()
+
+
+def test_a_lost_attempt_gets_the_verdict_of_the_next_one() -> None:
+    training = TrainingJob()
+    training.report(GroupPhase.ENDED, best_step=40, outcome=Outcome.LOST)
+    training.job, training.attempt = replace(training.job, attempt=2), attempt(number=2)
+    for verdict in (None, Verification.DIFFERS):
+        resumes = (ResumeResult(3, verdict, "why", 1),)
+        (closed,) = training.report(attempt=2, resumed_step=37, started_at=NOW + 9, resumes=resumes, **CURRENT).incidents
+        assert (closed.verification, closed.verification_detail, closed.lost_steps, closed.verification_steps) == (verdict, "why", 2, 1)
+
+
+def test_a_verdict_that_cannot_come_is_unverified() -> None:
+    waiting = (replace(incident(2, NOW + 3), verification=None),)
+    (old,) = TrainingJob().report(generation=3, incidents=waiting).incidents
+    assert (old.verification, old.verification_detail) == ("unverified", "An earlier release of KeepStep ran this attempt")
+    training = TrainingJob()
+    training.report(generation=3, incidents=waiting, **CURRENT)
+    removing = replace(training.attempt, state=AttemptState.REMOVING)
+    (ended,) = decide_job(training.job, removing, absent(for_s=3.0), True, NOW, ROOTS).incidents
+    assert (ended.verification, ended.verification_detail) == ("unverified", "The attempt ended before a repeated step was compared")
+
+
+@pytest.mark.parametrize(
+    ("mode", "verdict", "outcome", "desired"),
+    [
+        ("pause", Verification.DIFFERS, None, Desired.SUSPEND),
+        ("pause", Verification.DIFFERS, Outcome.LOST, Desired.SUSPEND),
+        ("pause", Verification.DIFFERS, Outcome.SUCCEEDED, Desired.RUN),
+        ("pause", Verification.UNVERIFIED, None, Desired.RUN),
+        ("warn", Verification.DIFFERS, None, Desired.RUN),
+    ],
+)
+def test_when_a_resume_pauses_the_job(mode: str, verdict: Verification, outcome: Outcome | None, desired: Desired) -> None:
+    training = TrainingJob()
+    training.job = replace(training.job, spec=spec(restart={"verification": mode}))
+    assert training.report(resumes=(ResumeResult(2, verdict),), outcome=outcome).job.desired is desired

@@ -21,7 +21,7 @@ from orchestrator.settings import Settings
 
 from .values import new_job, submitted
 
-NEWEST = "0014"
+NEWEST = "0015"
 
 
 def test_the_migrated_schema_is_the_one_in_the_code(engine: Engine) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 from keepstep.protocol.protection import NEVER_RESTORES, FirstUpdate
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
+from keepstep.protocol.verification import Verification
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.periods import Meter, Period, Share, Waits
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job, Pause, ReportIntake
@@ -85,6 +86,9 @@ def incident(job: Job, generation: int = 3, **fields: Any) -> Incident:
         last_step=2**40,
         resumed_step=2**40 - 1,
         lost_steps=1,
+        verification=Verification.CLOSE,
+        verification_detail="Step 7 is equal within rounding",
+        verification_steps=2,
         restored_from=Source.MEMORY,
         phases_ms={"detect": 10.5, "stop": 0.1},
         recovery_seconds=0.123456789012345,
@@ -150,6 +154,7 @@ def full_step(job: Job) -> JobStep:
         failures=(failure, replace(failure, step=None)),
         restarts=4,
         stalled=1,
+        paused_attempt=1,
         checkpoint_step=40,
         open_incidents=(incident(job),),
         unreachable_since=T0 + 0.5,
