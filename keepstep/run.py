@@ -133,6 +133,7 @@ class Run:
         if session.stop.requested:
             session.agreement.agree_on_stop(stage.job_steps, self._step_seconds + snapshots.interval.backlog_s)
         if reporter.board:
+            snapshots.verifier.step_finished(values, self._step_seconds)
             publishes = values or not stage.calls_noted  # the first step marks where the history continues
             reporter.step_finished(stage.job_steps, self._with_stage(values) if publishes else None)
             if not stage.calls_noted:

@@ -12,7 +12,7 @@ import sys
 from collections import Counter
 from collections.abc import Collection
 from numbers import Real
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.in_place import filled, is_tree
@@ -21,6 +21,9 @@ from keepstep.rank.agreement import Store
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.saved_arrays import loaded
 from keepstep.snapshot.tree import StateError, is_torch
+
+if TYPE_CHECKING:
+    from keepstep.verification.selection import Selection
 
 
 class Plain:
@@ -63,6 +66,9 @@ class Plain:
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
         """Return what each part must contain before its saved state fits. Plain parts have no such needs."""
         return {}
+
+    def choose_samples(self, name: str, part: Any) -> Selection | None:
+        return None
 
     def close(self) -> None:
         """Do nothing, because nothing is open."""

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from keepstep.rank.agreement import Store
     from keepstep.snapshot.own_state import OwnState
     from keepstep.snapshot.steady import Owned
+    from keepstep.verification.selection import Selection
 
 
 @dataclass(frozen=True)
@@ -248,6 +249,10 @@ class Adapter(Protocol):
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
         """Called by ``restore``, and when a snapshot has another layout than the one before. Return the items that each part
         needs to load its saved state, such as tensor names and shapes. KeepStep reports a change as an event."""
+
+    def choose_samples(self, name: str, part: Any) -> Selection | None:
+        """Called after a step, and again when the state has another structure. Return a fast function that lists the values of this
+        part for a sketch. None: take them from its ``state_dict`` or its tree."""
 
     def close(self) -> None:
         """Called when the script has ended well. Leave the group."""

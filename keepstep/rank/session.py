@@ -72,6 +72,7 @@ class Session:
                 self.snapshots.writer = SnapshotWriter(environment.shm, environment.place, stage.job_steps, environment.neighbor)
                 self.snapshots.is_optional = self.is_unasked and not (environment.restore or environment.trial or self.stages.has_others)
                 stage.watch_script(environment.place.world_size)
+                self.snapshots.verifier.begin(saved.own if saved else None)
                 if saved:
                     self.snapshots.resume(saved.own)
         if self.reporter.board and stage.elastic and (problem := indivisible(stage.parts)):

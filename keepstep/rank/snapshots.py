@@ -32,6 +32,7 @@ from keepstep.snapshot.tree import StateError, flatten
 from keepstep.snapshot.writer import SnapshotWriter
 from keepstep.stages.sequence import Stages
 from keepstep.stages.stage import Stage
+from keepstep.verification.verifier import Verifier
 
 PIN_LEAD = 2  # steps before a checkpoint at which we begin to create its slot
 INTERVAL = "interval"  # name of the attached state
@@ -71,6 +72,7 @@ class Snapshots:
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
         self._slots = SLOTS  # number that fit into memory, as last reported
         self.background = Background(framework)
+        self.verifier = Verifier(environment, framework, stage)
         self._start_s = 0.0  # that it took to start the copy in the background
         self._resumed_at: int | None = None  # the first step after a restart that has kept the interval
 
@@ -181,6 +183,9 @@ class Snapshots:
         if self.is_guarded and self._agreement.abandonment(self._stages.begun):
             self.probe()  # this rank may know the cause too
             raise StateError("the log of another rank says why")  # more snapshots would overwrite the last one that all ranks have
+        if not is_last:
+            self.verifier.snapshot_begins(writer.list_steps(), pin)
+            self.interval.observe_sketch(2 * self.verifier.sample_seconds)
         begun = time.perf_counter()
         owned = None if is_last else self.background.steady(self._stage.parts, writer.shape_changes)
         self._say_why_copies_block()
@@ -189,6 +194,7 @@ class Snapshots:
         if self._reporter.queue:
             self._drain()
             self._reporter.settle_metrics()  # a restart from this snapshot never reports these steps again
+        self.verifier.store_sketches()
         self._save(pin, is_regular)
 
     def _drain(self) -> float:
@@ -211,7 +217,9 @@ class Snapshots:
             draft = writer.draft(step, *self._stages.pack(shared, own, self._stage.steps), pin, large=True)
         if draft and self._reporter.queue and any_pinned(draft.arrays):
             begun += self._drain()
-        if draft is None or not self.background.start(draft, owned, partial(_commit, writer, draft, metrics, own.nonfinite_since)):
+        if draft is None:
+            return False
+        if not self.background.start(draft, owned, partial(_commit, writer, draft, metrics, self.verifier, own.nonfinite_since)):
             return False
         self._start_s = time.perf_counter() - begun
         self._check(shared, own)
@@ -235,6 +243,7 @@ class Snapshots:
     def _capture(self) -> tuple[dict[str, Any], OwnState]:
         shared, own = self._stage.capture()
         own.nonfinite_since = self._reporter.metrics.nonfinite_since if self._reporter.metrics else 0
+        self.verifier.mark_snapshot(own)
         if self.interval.auto:
             own.attached[INTERVAL] = self.interval.every
         return shared, own
@@ -247,6 +256,7 @@ class Snapshots:
         if writer.shape_changes != self._shape_changes:
             self._shape_changes = writer.shape_changes
             stage.warn_if_structure_changed()
+            self.verifier.forget_selections()
             if self._reporter.tracer:
                 self._reporter.tracer.state_changed(*self._stages.pack(shared, own, stage.steps))
         if writer.limit < self._slots:
@@ -272,8 +282,9 @@ class Snapshots:
         raise refusal
 
 
-def _commit(writer: SnapshotWriter, draft: Draft, metrics: Metrics, nonfinite_since: int) -> None:
+def _commit(writer: SnapshotWriter, draft: Draft, metrics: Metrics, verifier: Verifier, nonfinite_since: int) -> None:
     """Commit a copy in its thread, unless metrics that arrived meanwhile contradict it."""
     metrics.settle_until(draft.header.step)  # a restart from this snapshot never reports these steps again
+    verifier.store_sketches()
     if metrics.nonfinite_since == nonfinite_since:
         writer.commit(draft)

@@ -27,6 +27,7 @@ class SnapshotInterval:
         self.auto = every is None
         self._steps: deque[float] = deque(maxlen=WINDOW)
         self._stalls: deque[float] = deque(maxlen=WINDOW // 4)
+        self._sketches: deque[float] = deque(maxlen=WINDOW // 4)
         self._queued = 0  # steps since the last backlog
         self.backlog_s = 0.0  # per step
 
@@ -45,6 +46,9 @@ class SnapshotInterval:
     def observe_stall(self, seconds: float) -> None:
         self._stalls.append(seconds)
 
+    def observe_sketch(self, seconds: float) -> None:
+        self._sketches.append(seconds)
+
     def due(self, step: int) -> bool:
         return step % self.every == 0
 
@@ -53,6 +57,8 @@ class SnapshotInterval:
         if not self.auto or not self._steps or not self._stalls:
             return self.every
         every = smallest_interval(median(self._stalls), median(self._steps) * SHARE)
+        if every > 1 and self._sketches:  # then each snapshot needs two samples of its own
+            every = smallest_interval(median(self._stalls) + median(self._sketches), median(self._steps) * SHARE)
         if len(self._stalls) < FEWEST_STALLS:
             every = min(every, self.every)
         return every if self._agreed else 1 << (every - 1).bit_length()

@@ -84,6 +84,10 @@ class SnapshotWriter:
             return slot_rule.Verdict()
         return verdict
 
+    def list_steps(self) -> list[int]:
+        """Return the steps of the complete snapshots."""
+        return [slot.header.step for slot in self._slots if slot.header.complete]
+
     def agreed_step(self) -> int | None:
         """Return the newest step of which this rank knows that all ranks have it, or 0. None without rounds."""
         if (verdict := self.verdict()) is None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from types import MethodType
 from typing import Any
@@ -54,6 +54,7 @@ class Stage:
         self.asked_step = False  # the script has read ``run.steps`` before ``run.restore``
         self.elastic = False
         self.memory: dict[str, Any] = {}  # for trainers; not saved
+        self.unsampled_parts: Collection[str] = ()  # too slow to read for a sketch
         self.attached: dict[str, Callable[[], Any]] = {}
         self._restored_attached: dict[str, Any] = {}  # dropped at the first step
         self._parts: dict[str, Any] | None = None

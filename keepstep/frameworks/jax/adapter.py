@@ -17,7 +17,7 @@ from typing import Any
 
 import jax
 
-from keepstep.frameworks.arrays import NNX_CLASSES, is_a
+from keepstep.frameworks.arrays import NNX_CLASSES, is_a, is_array
 from keepstep.frameworks.exposed import STEP_MARK, Event
 from keepstep.frameworks.jax import group as jax_group
 from keepstep.frameworks.jax import measuring
@@ -31,6 +31,8 @@ from keepstep.reasons import EventReason
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.saved_arrays import loaded
 from keepstep.snapshot.tree import MAPPINGS, StateError, are_scalars
+from keepstep.verification.selection import MAJOR_ARRAYS, Leaves, Selection, choose_arrays
+from keepstep.verification.sketch import Kind
 
 STALE = (
     "The arrays of {names} are still those passed to run.restore, so a restart would lose their updates. "
@@ -140,6 +142,21 @@ class Jax(Plain):
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
         trees = {name: _leaves(part) for name, part in parts.items() if _is_pytree(part)}
         return {name: {path: getattr(leaf, "shape", ()) for path, leaf in leaves.items()} for name, leaves in trees.items()}
+
+    def choose_samples(self, name: str, part: Any) -> Selection | None:
+        if not _is_pytree(part):
+            return None
+        found = jax.tree.leaves_with_path(_pure(part))
+        arrays = {index: leaf for index, (_, leaf) in enumerate(found) if is_array(leaf)}
+        chosen = choose_arrays(arrays, Kind.ARRAY, 2 * MAJOR_ARRAYS)
+        paths = {index: f"/{jax.tree_util.keystr(found[index][0])}" for index in chosen}
+        count = len(found)
+
+        def select(tree: Any) -> Leaves:
+            leaves = jax.tree.leaves(_pure(tree))
+            return [(paths[index], kind, leaves[index]) for index, kind in chosen.items()] if len(leaves) == count else []
+
+        return select
 
     @contextmanager
     def trace(self, folder: Path, stop: Callable[[], None], **options: Any) -> Iterator[None]:

@@ -47,6 +47,7 @@ from keepstep.frameworks.pytorch.optimizers import load_optimizer
 from keepstep.frameworks.pytorch.owned import Ownership
 from keepstep.frameworks.pytorch.placing import Places, noted, placed
 from keepstep.frameworks.pytorch.profiling import profiled
+from keepstep.frameworks.pytorch.samples import choose_from_engine, choose_from_module, choose_from_optimizer
 from keepstep.frameworks.pytorch.settings import TorchSettings
 from keepstep.frameworks.pytorch.sharded import (
     is_zero,
@@ -73,6 +74,7 @@ from keepstep.snapshot.shards import ENGINE
 from keepstep.snapshot.steady import Owned
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition
+from keepstep.verification.selection import Selection
 
 SCALER = "keepstep:scaler"  # in the state of an optimizer from accelerate
 
@@ -252,6 +254,16 @@ class Torch:
             self._flat[name].load(state)
         else:
             load_module(unwrap(part), state, places, self.device)
+
+    def choose_samples(self, name: str, part: Any) -> Selection | None:
+        if name in self._engines:
+            return choose_from_engine(self._engines[name])
+        if name in self._in_engines:
+            return lambda _: ()
+        if isinstance(part, torch.nn.Module):
+            return choose_from_module(part)
+        is_ordinary = isinstance(part, torch.optim.Optimizer) and hasattr(part, "state") and hasattr(part, "param_groups")
+        return choose_from_optimizer(part) if is_ordinary else None
 
     def hides_gradients(self, parts: dict[str, Any]) -> bool:
         by_hand = any(engine.awaits_step() for engine in self._engines.values()) and not self._windows.stepped

@@ -120,7 +120,7 @@ class Engine:
     def _describe(self) -> dict[str, Any]:
         """Return what must stay the same for the flat partitions to keep their meaning."""
         names = {id(param): name for name, param in self.module.named_parameters()}
-        groups = getattr(self._wrapper, ORDERS.get(type(self._wrapper).__name__, "fp16_groups"), None) or [self._updated()]
+        groups = getattr(self._wrapper, ORDERS.get(type(self._wrapper).__name__, "fp16_groups"), None) or [self.list_updated()]
         order = [[names.get(id(param)) for param in group] for group in groups], getattr(self._wrapper, "round_robin_bit16_offsets", None)
         return {
             "number of ranks": dist.get_world_size(),
@@ -128,12 +128,12 @@ class Engine:
             "checksum of the trained parameters and their order": zlib.crc32(repr(order).encode()),
         }
 
-    def _updated(self) -> list[torch.Tensor]:
+    def list_updated(self) -> list[torch.Tensor]:
         """Return the tensors that the optimizer updates. In stage 3, its groups are empty between updates."""
         return getattr(self._wrapper, "fp32_partitioned_groups_flat", None) or parameters(self._bases[0])
 
     def _tensors(self) -> dict[str, Any]:
-        updated = self._updated()
+        updated = self.list_updated()
         moments = [[dict(base.state.get(each, {})) for each in updated] for base in self._bases]
         return {"masters": [] if self._wrapper is None else list(updated), "moments": moments}
 
@@ -174,7 +174,7 @@ class Engine:
         if not all(write(*pair) for pair in zip(live["masters"], state["masters"], strict=True)):
             raise StateError("DeepSpeed's master weights had another size or type. Keep the model and the precision")
         for base, entries, groups in zip(self._bases, state["moments"], state["groups"], strict=True):
-            for param, entry in zip(self._updated(), entries, strict=True):
+            for param, entry in zip(self.list_updated(), entries, strict=True):
                 base.state[param] = {key: _beside(param, value) for key, value in entry.items()}
             for group, values in zip(base.param_groups, groups, strict=True):
                 group.update(values)

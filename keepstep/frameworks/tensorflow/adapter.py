@@ -34,6 +34,8 @@ from keepstep.rank.store import open_store
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.saved_arrays import loaded
 from keepstep.snapshot.tree import StateError
+from keepstep.verification.selection import Selection, choose_arrays
+from keepstep.verification.sketch import Kind
 
 MULTI_WORKER = "multi_worker_mirrored"
 OPTIMIZER = "optimizer#"  # starts the paths of an optimizer's variables
@@ -160,6 +162,17 @@ class TensorFlow:
                 if (optimizer := _optimizer_of(part)) is not None and optimizer is not part:
                     found[name]["optimizer"] = (type(optimizer).__name__, len(part.trainable_variables))
         return found
+
+    def choose_samples(self, name: str, part: Any) -> Selection | None:
+        if not _has_variables(part):
+            return None
+        variables = _variables(part)
+        trained = {path: variable for path, variable in variables.items() if variable.trainable and not path.startswith(OPTIMIZER)}
+        others = {path: variable for path, variable in variables.items() if path not in trained}
+        chosen = choose_arrays(trained, Kind.WEIGHT) | choose_arrays(others, Kind.ARRAY, 2)
+        leaves = [(f"/{path}", kind, unwrapped(replicas_of(variables[path])[0])) for path, kind in chosen.items()]
+        owners = id(part), id(_optimizer_of(part))
+        return lambda now: leaves if (id(now), id(_optimizer_of(now))) == owners else ()
 
     @contextmanager
     def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:

@@ -149,6 +149,8 @@ class Training:
         if not self.run._session.stage.restored:
             return
         self.run._session.stage.saves_attributes_of(self.owners())
+        of_callback = [name for name, part in parts.items() if isinstance(part, Attributes | Modes)]
+        self.run._session.stage.unsampled_parts = {"trainer", "data_position", *of_callback}
         self._ddp = ddp_modules(parts).get("model", self._ddp)
         if (saved := self.run._session.stage.attach("syncs_buffers", lambda: self._syncs_buffers)) is not None:
             self._ddp.require_forward_param_sync = self._syncs_buffers = saved

@@ -1,0 +1,1 @@
+"""Verifies a resume by comparing a repeated step with its first run. See docs/explanation/verification.md."""

@@ -1,0 +1,137 @@
+"""Compares a repeated step with its first run. PURE.
+
+The distance of an array is sum|repeated - first| / sum|first - before|. In the mean, rounding to a coarse type changes neither sum, so
+this also works for bfloat16. It would inflate a sum of squares. ``benchmarks/verification.py`` measures the error rates.
+"""
+
+from __future__ import annotations
+
+import math
+from statistics import median
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from keepstep.protocol.verification import Verification
+from keepstep.verification.sketch import Kind, Reading, Sample, are_equal, has_trained
+
+CLOSE = 0.01  # the largest distance that counts as rounding
+DIFFERS = 0.03  # the smallest that counts as a fault, if it is typical of the arrays
+DIFFERS_ALONE = 0.25  # likewise for one array, while the others show rounding
+FEWEST_CHANGED = 24  # elements, for a distance that single roundings cannot move
+LARGEST = 1e100  # stands for NaN and infinity
+MAX_NAMED = 4
+
+
+class Distance(NamedTuple):
+    """How far apart two runs of a step have left one value. All figures are shares of its change in the first run."""
+
+    path: str
+    kind: Kind
+    is_equal: bool
+    total: float  # beyond ``resolution``
+    resolution: float  # the spacing of its type
+    trimmed: float | None  # without the eighth of the elements that differ most. None if rounding could dominate it
+
+
+class Comparison(NamedTuple):
+    """``detail`` continues a sentence that begins with the step. ``path``: of the value that has decided, unless all are equal."""
+
+    verification: Verification
+    detail: str
+    path: str | None = None
+
+
+def compare_step(before: Sample, first: Sample, repeated: Sample) -> Comparison:
+    """Compare two results of the step that began with ``before``. Only paths that both have count."""
+    first = {path: reading for path, reading in first.items() if path in repeated}
+    if not has_trained(before, first):
+        return Comparison(Verification.UNVERIFIED, "changed nothing that was sampled both times")
+    with np.errstate(all="ignore"):  # the script may have turned warnings into errors
+        distances = [measure_distance(path, before.get(path), reading, repeated[path]) for path, reading in first.items()]
+    deciding = [each for each in distances if each.kind not in (Kind.NUMBER, Kind.HINT)]
+    has_arrays = any(each.kind is not Kind.RATE for each in deciding)
+    if not has_arrays:
+        deciding = [each for each in distances if each.kind is not Kind.HINT]
+    verification, decisive = judge_distances(deciding)
+    hints = [each.path for each in distances if each.kind in (Kind.NUMBER, Kind.HINT) and each.total > CLOSE and each is not decisive]
+    others = ", ".join(_describe_values(path, first, repeated) for path in hints[:MAX_NAMED])
+    if verification.has_passed and others and not has_arrays:
+        return Comparison(Verification.UNVERIFIED, f"changed no array of a part, and these values differ: {others}")
+    detail = _describe_result(verification, decisive, deciding, first, repeated)
+    if others:
+        detail += f". These values differ, as times would: {others}" if verification.has_passed else f". Also different: {others}"
+    return Comparison(verification, detail, decisive.path if decisive else None)
+
+
+def measure_distance(path: str, before: Reading | None, first: Reading, repeated: Reading) -> Distance:
+    """A value that is new in this step, or has another size than before, counts as changed from zero."""
+    old, new = _to_floats(first), _to_floats(repeated)
+    if len(old) != len(new):
+        return Distance(path, first.kind, False, math.inf, 0.0, None)
+    base = _to_floats(before) if before is not None and np.size(before.values) == len(old) else np.zeros(len(old))
+    changed = (old != base) | (new != base)
+    change, error = abs(old - base)[changed], abs(new - old)[changed]
+    spacing = first.epsilon * np.maximum(abs(old), abs(new))[changed]
+    trimmed = None
+    if first.kind in (Kind.WEIGHT, Kind.ARRAY) and len(error) >= FEWEST_CHANGED:
+        kept = np.argsort(error)[: -(len(error) // 8 + 2)]
+        trimmed = _divide_sums(error[kept], change[kept])
+    total = _divide_sums((error - spacing).clip(0), change)
+    return Distance(path, first.kind, are_equal(first, repeated), total, _divide_sums(spacing, change), trimmed)
+
+
+def judge_distances(distances: list[Distance]) -> tuple[Verification, Distance | None]:
+    """Return the verdict, and the value that has decided it."""
+    unequal = [each for each in distances if not each.is_equal]
+    if not unequal:
+        return Verification.EXACT, None
+    for each in unequal:
+        if each.kind is Kind.RATE and each.total >= DIFFERS:
+            return Verification.DIFFERS, each
+    trimmed = {each: each.trimmed for each in unequal if each.trimmed is not None}
+    if trimmed:  # kernels may round in other ways, and then small arrays prove nothing
+        if median(trimmed.values()) >= DIFFERS or max(trimmed.values()) >= DIFFERS_ALONE:
+            return Verification.DIFFERS, next(each for each in trimmed if trimmed[each] >= DIFFERS)
+        is_close = all(trimmed[each] <= CLOSE and each.total < DIFFERS for each in trimmed)
+        return Verification.CLOSE if is_close else Verification.UNVERIFIED, max(trimmed, key=_pick_figure)
+    for each in unequal:
+        if each.total >= DIFFERS:
+            return Verification.DIFFERS, each
+    worst = max(unequal, key=lambda each: each.total + each.resolution)
+    return Verification.CLOSE if worst.total + worst.resolution <= CLOSE else Verification.UNVERIFIED, worst
+
+
+def _to_floats(reading: Reading) -> Any:
+    values = np.atleast_1d(np.asarray(reading.values, np.float64))
+    return np.nan_to_num(values, nan=LARGEST).clip(-LARGEST, LARGEST)
+
+
+def _divide_sums(parts: Any, whole: Any) -> float:
+    if not parts.any():
+        return 0.0
+    return float(parts.sum()) / float(whole.sum()) if whole.any() else math.inf
+
+
+def _pick_figure(distance: Distance) -> float:
+    return max(distance.total, distance.trimmed or 0.0)
+
+
+def _describe_result(result: Verification, decisive: Distance | None, deciding: list[Distance], first: Sample, repeated: Sample) -> str:
+    parts = ", ".join(dict.fromkeys(each.path.partition("/")[0] for each in deciding))
+    if decisive is None:
+        return f"had the same result as before the restart, bit for bit, in samples of {parts}"
+    figure = _pick_figure(decisive)
+    if result is Verification.CLOSE:
+        return f"had the same result as before the restart, within {figure * 100:.2g} % of its update, in samples of {parts}"
+    value = _describe_values(decisive.path, first, repeated)
+    if np.size(first[decisive.path].values) > 1 and 0 < figure < math.inf:
+        value += f", by {figure * 100:.1f} % of its update"
+    if result is Verification.UNVERIFIED:
+        return f"differs in {value}. That may be rounding or a small fault"
+    return f"had another result than before the restart. The first part that differs is {value}"
+
+
+def _describe_values(path: str, first: Sample, repeated: Sample) -> str:
+    old, new = np.ravel(first[path].values), np.ravel(repeated[path].values)
+    return f"{path} ({old[0]:.6g}, now {new[0]:.6g})" if len(old) == len(new) == 1 else path

@@ -1,0 +1,62 @@
+"""Chooses the values of a part that a sketch samples. The cost does not grow with the part."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any, TypeVar
+
+from keepstep.frameworks.arrays import is_array, is_number
+from keepstep.frameworks.plain import state_of
+from keepstep.verification.sketch import Kind
+
+Leaves = Iterable[tuple[str, Kind, Any]]  # the path within a part, and a number or a live array
+Selection = Callable[[Any], Leaves]  # takes the part as it is now, and holds none of its arrays
+_Item = TypeVar("_Item")
+
+MAJOR_ARRAYS, MINOR_ARRAYS, NUMBERS = 4, 2, 8  # of a part
+MAX_KEYS, MAX_LEAVES, MAX_DEPTH = 16, 96, 8  # to visit in a tree
+LARGE_MAPPING = 4096  # of such a one, we see only the first keys
+
+
+def spread(items: Sequence[_Item], count: int) -> list[_Item]:
+    """Return at most ``count`` evenly spaced items, with the first and the last. ``count`` is 2 or more."""
+    if len(items) <= count:
+        return list(items)
+    return [items[index * (len(items) - 1) // (count - 1)] for index in range(count)]
+
+
+def choose_arrays(arrays: Mapping[_Item, Any], kind: Kind, count: int = MAJOR_ARRAYS) -> dict[_Item, Kind]:
+    """Return the keys of ``count`` matrices as ``kind``, and those of a few other arrays. Without matrices, all arrays are alike."""
+    matrices = [key for key, array in arrays.items() if len(array.shape) > 1]
+    others = [key for key, array in arrays.items() if len(array.shape) <= 1]
+    if not matrices:
+        return dict.fromkeys(spread(others, count), kind)
+    return dict.fromkeys(spread(matrices, count), kind) | dict.fromkeys(spread(others, MINOR_ARRAYS), Kind.MINOR)
+
+
+def select_from_state(part: Any) -> Leaves:
+    """The ``Selection`` for a tree, a random generator, or an object with ``state_dict``."""
+    numbers, arrays = [], {}
+    for path, leaf in islice(_walk(state_of(part), "", MAX_DEPTH), MAX_LEAVES):
+        if is_number(leaf):
+            numbers.append((path, Kind.NUMBER, leaf))
+        elif is_array(leaf):
+            arrays[path] = leaf
+    chosen = choose_arrays(arrays, Kind.ARRAY, 2 * MAJOR_ARRAYS) if arrays else {}
+    return [*spread(numbers, NUMBERS), *((path, kind, arrays[path]) for path, kind in chosen.items())]
+
+
+def _walk(node: Any, path: str, depth: int) -> Iterator[tuple[str, Any]]:
+    children: Iterable[tuple[Any, Any]]
+    if depth and isinstance(node, dict):
+        children = spread(list(islice(node.items(), LARGE_MAPPING)), MAX_KEYS)
+    elif depth and isinstance(node, list | tuple | deque):
+        is_long = len(node) > NUMBERS
+        children = [("length", len(node)), (0, node[0]), ("middle", node[len(node) // 2]), (-1, node[-1])] if is_long else enumerate(node)
+    else:
+        yield path, node
+        return
+    for key, child in children:
+        yield from _walk(child, f"{path}/{key}", depth - 1)

@@ -1,0 +1,72 @@
+"""A sample of a rank's state, and the two samples around a step as bytes. PURE."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, NamedTuple
+
+from keepstep.compat import StrEnum
+
+
+class Kind(StrEnum):
+    """What a difference in a value proves."""
+
+    RATE = "rate"  # a learning rate, which no kernel rounds
+    WEIGHT = "weight"  # an array that an update changes
+    ARRAY = "array"
+    MINOR = "minor"  # an array that may be all rounding noise, such as a bias before a norm
+    NUMBER = "number"  # of a part. It may be a time
+    HINT = "hint"  # a metric. It may be a time too, so it only helps to find a cause
+
+
+class Reading(NamedTuple):
+    """``values``: a float, or a NumPy array with one axis. ``epsilon``: the relative spacing of its original type; 0 for integers."""
+
+    kind: Kind
+    values: Any
+    epsilon: float = 0.0
+
+
+Sample = dict[str, Reading]  # by path, which starts with the name of a part
+
+
+def pack_sample(sample: Sample) -> bytes:
+    """Return a line of JSON with a row for each reading, followed by the arrays."""
+    rows, arrays = [], []
+    for path, (kind, values, epsilon) in sample.items():
+        if not isinstance(values, float):
+            arrays.append(values.tobytes())
+            values = values.dtype.char, len(values)
+        rows.append((path, kind, values, epsilon))
+    return b"".join([json.dumps(rows).encode(), b"\n", *arrays])
+
+
+def unpack_sample(data: bytes) -> tuple[Sample, bytes]:
+    """Return the first sample in ``data``, and the bytes after it. Raises ValueError, TypeError."""
+    import numpy as np
+
+    line, _, data = data.partition(b"\n")
+    sample, offset = {}, 0
+    for path, kind, values, epsilon in json.loads(line):
+        if isinstance(values, list):
+            values = np.frombuffer(data, values[0], values[1], offset)
+            offset += values.nbytes
+        sample[path] = Reading(Kind(kind), values, float(epsilon))
+    return sample, data[offset:]
+
+
+def are_equal(first: Reading, second: Reading) -> bool:
+    """Compare bit for bit, so that NaN equals itself."""
+    return _read_bits(first.values) == _read_bits(second.values)
+
+
+def _read_bits(values: Any) -> object:
+    return values.hex() if isinstance(values, float) else values.tobytes()
+
+
+def has_trained(before: Sample, after: Sample) -> bool:
+    """Return whether a weight has changed. If there are no weights, other arrays count, and without those, numbers."""
+    for kinds in (Kind.WEIGHT,), (Kind.ARRAY, Kind.MINOR), (Kind.NUMBER, Kind.RATE):
+        if paths := [path for path, reading in after.items() if reading.kind in kinds]:
+            return any(path in before and not are_equal(before[path], after[path]) for path in paths)
+    return False
