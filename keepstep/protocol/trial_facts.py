@@ -1,4 +1,4 @@
-"""What rank 0 of a trial or of ``python -m keepstep.probe`` writes into its log, and how a study reads it.
+"""What rank 0 of a trial or each node of ``python -m keepstep.probe`` writes into its log, and how a study reads it.
 
 The script can write anything into that log. So a value that is not a plausible number is read as unknown.
 """
@@ -6,11 +6,12 @@ The script can write anything into that log. So a value that is not a plausible 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from dataclasses import asdict, dataclass, fields
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
 
 FACTS_MARK, PROBE_MARK = "keepstep-facts ", "keepstep-probe "
+PROBE_COMMAND = ("python", "-m", "keepstep.probe")
 LONGEST_RECORD = 2000  # characters
 LARGEST_NUMBER = 2**63
 
@@ -81,6 +82,15 @@ def read_probe(log: str) -> Probe | None:
         read_bytes_per_second=_positive(record.get("read_bytes_per_second")),
         shared_memory_free_bytes=_count(record.get("shared_memory_free_bytes")),
     )
+
+
+def combine_probes(logs: Mapping[tuple[int, int], str], nodes: int) -> Probe:
+    """Return the result of rank 0, with the least free memory of all ``nodes``. ``logs`` are by (generation, rank)."""
+    by_rank = {rank: probe for (_, rank), log in sorted(logs.items()) if (probe := read_probe(log))}
+    reported = sum(probe.nodes or 0 for probe in by_rank.values())  # in release 0.2, rank 0 reports for all
+    free = (probe.shared_memory_free_bytes for probe in by_rank.values() if probe.shared_memory_free_bytes is not None)
+    least = min(free, default=None) if reported >= nodes else None
+    return replace(by_rank.get(0, Probe()), nodes=reported or None, shared_memory_free_bytes=least)
 
 
 def _records(log: str, mark: str) -> Iterator[dict[str, Any]]:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from keepstep.protocol.status_page import MAX_STEP
+from keepstep.protocol.trial_facts import PROBE_COMMAND
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.logs import LogStore, read
 from orchestrator.core.ledger.totals import Selection
@@ -65,6 +66,9 @@ class Measurements:
         whole = trial.job.spec.trial is not None and trial.job.spec.trial.fingerprints
         store, left, logs = LogStore(self._folder_of(trial.job)), FINGERPRINT_BYTES if whole else LOG_BYTES, {}
         wanted = {rank.rank for rank in trial.ranks} if whole else {0}
+        if tuple(trial.job.spec.command) == PROBE_COMMAND:  # the first rank of each node reports
+            resources = trial.job.spec.resources
+            wanted = set(range(0, resources.world_size, resources.processes_per_node))
         for attempt, generation in store.generations():
             for rank, parts in store.ranks(attempt, generation).items():
                 if rank in wanted:

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-import socket
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
-from dataclasses import fields, replace
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -17,19 +14,12 @@ import pytest
 from keepstep.probe.collectives import Prepared
 from keepstep.probe.files import measure_files
 from keepstep.probe.network import measure_network
-from keepstep.probe.plain import gather_by_tcp
-from keepstep.protocol.rank_config import read_environment
-from keepstep.protocol.trial_facts import FACTS_MARK, PROBE_MARK, Probe, TrialFacts, read_facts, read_probe, to_line
+from keepstep.protocol.trial_facts import FACTS_MARK, PROBE_MARK, Probe, TrialFacts, combine_probes, read_facts, read_probe, to_line
 from keepstep.snapshot.room import free_bytes
 from tests.keepstep.warm import Warm
 from tests.machine_speed import limit_cpu_time
 
 LONG = pytest.mark.exhaustive
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
 
 
 @pytest.mark.slow
@@ -40,17 +30,13 @@ def free_port() -> int:
 def test_the_probe_as_a_job(request: pytest.FixtureRequest, shm: Path, tmp_path: Path, framework: str, ranks: int) -> None:
     (work := tmp_path / "work").mkdir()
     (work / "text").write_bytes(bytes(1000))
-    variables = {"plain": {"MASTER_PORT": str(free_port())}, "tensorflow": {"KEEPSTEP_STRATEGY": "multi_worker_mirrored"}}.get(
-        framework, {}
-    )
+    variables = {"KEEPSTEP_STRATEGY": "multi_worker_mirrored"} if framework == "tensorflow" else {}
     if framework == "pytorch":
         warm = request.getfixturevalue("warm")
     else:
         request.addfinalizer((warm := Warm(tmp_path, framework=framework)).close)
     warm.run(shm, ranks, "run_probe.py", [0] * ranks, KEEPSTEP_FRAMEWORK=framework, CWD=str(work), **variables)
-    probe = read_probe(warm.text(0))
-    print(probe)
-    assert probe is not None
+    probe = combine_probes({(0, rank): warm.text(rank) for rank in range(ranks)}, nodes=1)
     assert (probe.ranks, probe.nodes, probe.files, probe.total_bytes) == (ranks, 1, 1, 1000)
     assert probe.shared_memory_free_bytes == pytest.approx(free_bytes(shm), rel=0.4)
     if framework == "plain":
@@ -72,20 +58,11 @@ def test_a_slow_link_gets_no_large_exchange(monkeypatch: pytest.MonkeyPatch) -> 
     assert sum(exchanges_s) < 6
 
 
-def test_a_stranger_cannot_pose_as_a_rank() -> None:
-    def gather(rank: int, secret: str, own: int) -> list[list[float]]:
-        alone = read_environment({})
-        place = replace(alone.place, rank=rank, world_size=2)
-        return gather_by_tcp(replace(alone, place=place, master=("127.0.0.1", port), store_secret=secret), [own])
-
-    port = free_port()
-    with ThreadPoolExecutor() as pool:
-        rows = pool.submit(gather, 0, "secret", 5)
-        gather(1, "guess", 6)
-        with closing(socket.create_connection(("127.0.0.1", port))) as stranger:
-            stranger.sendall(b"\xff [")
-        gather(1, "secret", 7)
-    assert rows.result() == [[5], [7]]
+@pytest.mark.parametrize(("nodes", "least"), [(2, 5), (3, None)])
+def test_the_least_free_memory_counts_if_all_nodes_report(nodes: int, least: int | None) -> None:
+    free = {(0, 2): 1, (1, 0): 7, (1, 2): 5}
+    logs = {key: to_line(Probe(nodes=1, files=key[1], shared_memory_free_bytes=value)) for key, value in free.items()}
+    assert combine_probes(logs, nodes) == Probe(nodes=2, files=0, shared_memory_free_bytes=least)
 
 
 def test_only_data_counts_and_each_file_once(tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ from typing import Literal
 
 from keepstep.client.answers import Chart, Findings
 from keepstep.frameworks.registry import base_of
-from keepstep.protocol.trial_facts import Probe, read_probe
+from keepstep.protocol.trial_facts import PROBE_COMMAND, Probe, combine_probes
 from keepstep.reasons import EventReason, mark_source
 from orchestrator.core.bottleneck import FASTER_DATA, MEASURE_DATA, THRESHOLDS, Bottleneck, BottleneckKind, advice_for, find_bottleneck
 from orchestrator.core.cost_limits import money, round_limit_up
@@ -53,7 +53,7 @@ class Check:
 def planned(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     """The trial in mixed precision is the job as it is, so it is the first of those that give the speed."""
     plain = trial_spec(spec, study, "probe")
-    changes = {"trial": None, "command": ("python", "-m", "keepstep.probe"), "start_from": None, "framework": base_of(spec.framework)}
+    changes = {"trial": None, "command": PROBE_COMMAND, "start_from": None, "framework": base_of(spec.framework)}
     probe = {} if spec.roles else {"probe": plain.model_copy(update=changes)}
     repeats = {name: trial_spec(spec, study, name) for name in _name_repeats(study)}
     resumes = resume.planned(spec, study.model_copy(update={"steps": min(study.steps, RESUME_STEPS)}))
@@ -64,7 +64,7 @@ def conclude(trials: Trials) -> Findings:
     spec = trials.spec
     trial = trials.run("mixed")
     timed = timing(trial)
-    probe = (read_probe(trials.run("probe").log) if "probe" in trials.planned else None) or Probe()
+    probe = combine_probes(trials.run("probe").logs, spec.resources.nodes) if "probe" in trials.planned else Probe()
     checks = [
         _data(spec, timed),
         _files(probe, timed),

@@ -88,7 +88,7 @@ def test_one_lucky_step_does_not_reach_the_target() -> None:
     assert reached([Point(100, 0.0, 2.1), Point(200, 0.0, 3.0)], "val_loss", 2.2) == 0
 
 
-FAST = {"ranks": 2, "bus_bytes_per_second": 1e11, "latency_seconds": 1e-5, "files": 3, "walk_complete": True}
+FAST = {"ranks": 2, "nodes": 2, "bus_bytes_per_second": 1e11, "latency_seconds": 1e-5, "files": 3, "walk_complete": True}
 
 
 @pytest.mark.parametrize(
