@@ -1,4 +1,4 @@
-"""Preload the large libraries that a program imports on top of its framework, so that restarts do not import them again.
+"""Preload the known libraries that a program imports on top of its framework, so that restarts do not import them again.
 
 Libraries read many variables while they are imported, such as HF_HOME. So we preload only those that the program imports before it changes
 its environment or its module path. We also watch each import, and leave a library to the ranks if a fork would get it wrong.
@@ -8,35 +8,31 @@ from __future__ import annotations
 
 import importlib
 import os
-import random
 import sys
 import threading
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec
-from itertools import chain, groupby, islice
+from itertools import chain, groupby
 from pathlib import Path
 
-from keepstep.frameworks.registry import BASES
 from keepstep.launcher.cold_start import IMPORTS, READ_LATER, early_acts, own_folders, shadowed_module
-from keepstep.launcher.side_effects import in_fork, process_state, recording_reads
+from keepstep.launcher.side_effects import in_fork, recording_reads
 from keepstep.launcher.started_device import started_device
-from keepstep.rank.program import SERVER_PACKAGES, Program
+from keepstep.rank.program import Program
 
 # By framework: libraries that do no harm to a program that never reaches their import.
 KNOWN = {
     "torch": {"accelerate", "datasets", "deepspeed", "evaluate", "lightning", "peft", "pytorch_lightning", "transformers", "trl"}
-    | {"keepstep.lightning", "keepstep.transformers"},
+    | {"torchtitan", "keepstep.lightning", "keepstep.transformers"},
     "jax": {"datasets", "flax", "optax"},
 }
-NEVER = {"keepstep", "numpy", "ray", "tf_keras", *SERVER_PACKAGES, *(name for row in BASES.values() for name in row.read_at_import)}
 # Modules that a library imports only when it is used. DeepSpeed's optimizers call torch.compile, which imports for seconds.
 USED_LATER = {
     "transformers.trainer": ("deepspeed", "keepstep.transformers"),
     "deepspeed": ("torch._inductor.compile_fx", "torch._dynamo.repro.after_dynamo"),
 }
 PATCH_LATER_IMPORTS = {"unsloth", "comet_ml", "gevent", "eventlet"}
-LARGE_FILES = 50  # a smaller package imports too fast to be worth a risk
 # Scripts often set these first, and libraries hardly read them at import.
 HARMLESS = {*READ_LATER, "TOKENIZERS_PARALLELISM", "WANDB_PROJECT", "CUBLAS_WORKSPACE_CONFIG", "XLA_FLAGS"}
 # Prefixes of the variables that only ranks get.
@@ -66,21 +62,21 @@ def libraries_of(program: Program, loaded: Collection[str], environment: Mapping
     late: list[str] = []
     folders = own_folders(program, environment)
     acts = list(early_acts(program, folders))
-    if not acts and (file := _installed_module(program)):  # the module itself must not run here, so we take what it imports
+    if not acts and (file := _installed_module(program, known)):  # the module itself must not run here, so we take what it imports
         found, acts = [_library(program.argv[0])], list(early_acts(Program(program.interpreter, [], "script", [str(file)]), folders))
     for kind, name, value, _ in acts:
         if kind in IMPORTS and name not in PATCH_LATER_IMPORTS:
-            if _library(str(value)) in known or (kind == "import" and _is_large(name)):
+            if _library(str(value)) in known:
                 (late if kind == "late import" else found).append(str(value))
         elif name not in HARMLESS and not (name in environment and (kind == "default" or environment[name] == value)):
             return list(dict.fromkeys(found))
     return list(dict.fromkeys([*found, *late, *(implied if found or late else ())]))  # else we have not read the code that trains
 
 
-def _installed_module(program: Program) -> Path | None:
-    """Return the file that ``python -m`` runs, if it belongs to a large package."""
+def _installed_module(program: Program, known: Collection[str]) -> Path | None:
+    """Return the file that ``python -m`` runs, if it belongs to a known library."""
     package, *rest = program.argv[0].split(".")
-    if program.kind != "module" or not package or not _is_large(package) or not (spec := find_spec(package)):
+    if program.kind != "module" or package not in known or not (spec := find_spec(package)):
         return None
     paths = (Path(folder, *rest) for folder in spec.submodule_search_locations or ())
     return next((file for path in paths for file in (path / "__main__.py", path.with_suffix(".py")) if file.is_file()), None)
@@ -90,21 +86,10 @@ def _library(name: str) -> str:
     return ".".join(name.split(".")[: 2 if name.startswith("keepstep.") else 1])
 
 
-def _is_large(name: str) -> bool:
-    """Whether this is a large package from an index. The user's own may do anything at import, such as look for a checkpoint."""
-    if name in NEVER or name in sys.stdlib_module_names or name.startswith("_") or (spec := find_spec(name)) is None:
-        return False
-    for folder in map(Path, spec.submodule_search_locations or ()):
-        local = (file.with_name("RECORD") for file in folder.parent.glob("*.dist-info/direct_url.json"))
-        if any(folder.parent.glob("*.dist-info")) and not any(file.exists() and f"\n{name}/" in f"\n{file.read_text()}" for file in local):
-            return any(islice(folder.rglob("*.py"), LARGE_FILES - 1, None))
-    return False
-
-
 def preload_libraries(program: Program, secrets: Collection[str], implied: Sequence[str], careful: bool) -> dict[str, str]:
     """Import the program's libraries. Return those that are left to the ranks, each with the reason. Raises UnsafeImport.
 
-    ``secrets``: names of the job's secrets. ``careful``: try even the known libraries in a fork first."""
+    ``secrets``: names of the job's secrets. ``careful``: try each library in a fork first."""
     left: dict[str, str] = {}
     sys.argv = list(program.argv)  # torchtitan, for one, takes its arguments at import
     later = (name for library, names in USED_LATER.items() if library in sys.modules for name in names)
@@ -113,19 +98,17 @@ def preload_libraries(program: Program, secrets: Collection[str], implied: Seque
         if library in left or find_spec(library) is None:  # the program may not need it
             continue
         os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # otherwise torch.cuda.is_available() breaks CUDA in forks
-        is_known = library in KNOWN or any(library in names for names in KNOWN.values())
-        load = partial(_load, list(group), own_folders(program, os.environ), secrets, is_known)
-        if (careful or not is_known) and (reason := in_fork(load, "it crashes or hangs in the launcher")):
+        load = partial(_load, list(group), own_folders(program, os.environ), secrets)
+        if careful and (reason := in_fork(load, "it crashes or hangs in the launcher")):
             left[library] = reason
         elif reason := load():
             raise UnsafeImport(f"{library} cannot be preloaded: {reason}")
     return left
 
 
-def _load(names: list[str], folders: list[str], secrets: Collection[str], is_known: bool) -> str | None:
+def _load(names: list[str], folders: list[str], secrets: Collection[str]) -> str | None:
     """Import the names. Return what forks would get wrong now, as part of a sentence; None if nothing."""
-    random.random()  # the first draw after a seed changes the whole state
-    threads, before = threading.active_count(), process_state()
+    threads = threading.active_count()
     read: list[tuple[str, set[str]]] = []
     try:
         for name in (_library(names[0]), *names):
@@ -144,8 +127,6 @@ def _load(names: list[str], folders: list[str], secrets: Collection[str], is_kno
             return _SECRET.format(min(modules), variable)
         if variable.startswith(OF_RANKS) and variable not in os.environ and (readers := modules - RANK_READERS.keys()):
             return f"{min(readers)} reads {variable} at import, which only ranks have"
-    if not is_known and (changes := [what for what, value in process_state().items() if value != before[what]]):
-        return f"it {changes[0]} at import"
     return missed_secret(secrets) or shadowed_module(folders, sys.modules)
 
 

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import json
 import os
-import pickle
-import random
 import signal
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, KeysView
-from types import MethodType
 from typing import IO, Any, TypeVar
 
 from keepstep.patches.python import VARIABLE_READS
@@ -77,26 +73,3 @@ def recording_reads() -> Iterator[dict[str, set[str]]]:
             yield read
     finally:
         sys.argv = list(sys.argv)  # with the import's changes
-
-
-def process_state() -> dict[str, object]:
-    """Return what ranks would share or lose if an import changed it. Each key says what such an import does."""
-    import numpy.random
-
-    torch = sys.modules.get("torch")
-    return {
-        "seeds or draws random numbers": pickle.dumps((numpy.random.get_state(), torch and torch.get_rng_state().tolist())),
-        "seeds Python's random numbers": random.getstate()[1][:-1],  # a few draws, as for ids, move only the position
-        "creates a random generator": _count_generators(random.Random, numpy.random.RandomState, numpy.random.Generator),
-        "keeps a file or a connection open": len(os.listdir("/proc/self/fd")),
-        "handles signals": [signal.getsignal(number) for number in sorted(signal.valid_signals())],
-        "changes the current folder": os.getcwd(),
-    }
-
-
-def _count_generators(*kinds: type) -> int:
-    """Leave out those that a fork seeds again: they have a bound ``seed``, as ``os.register_at_fork`` holds it."""
-    tempfile.mktemp(dir="/")  # its generator is safe in forks, so it must not look new after an import
-    objects = gc.get_objects()
-    renewed = {id(each.__self__) for each in objects if type(each) is MethodType and each.__func__ is random.Random.seed}
-    return sum(type(each) in kinds and id(each) not in renewed for each in objects)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.libraries import LARGE_FILES, libraries_of
+from keepstep.launcher.libraries import libraries_of
 from keepstep.launcher.side_effects import recording_reads
 from keepstep.protocol.notes import notes
 from keepstep.rank.program import Program
@@ -21,7 +21,7 @@ from tests.workers.launcher_process import Launched
         ("import lightning.pytorch as pl, accelerate", ["lightning.pytorch", "accelerate"]),
         ("from transformers import Trainer", ["transformers", "transformers.Trainer"]),
         ("import model", ["accelerate"]),
-        ("import sklearn.svm, xxhash, tensorflow, keepstep", ["sklearn.svm"]),
+        ("import sklearn.svm, xxhash, tensorflow, keepstep, torchtitan.train", ["torchtitan.train"]),
         ("if wanted:\n    import sklearn, peft", ["peft"]),
         ("def later():\n    import sklearn, trl\nimport peft", ["peft", "trl"]),
         ("def later():\n    import trl\nos.environ['HF_HOME'] = 'x'", []),
@@ -36,7 +36,7 @@ from tests.workers.launcher_process import Launched
         ("os.environ |= settings; import transformers", []),
         ("del os.environ['HF_HOME']; import transformers", []),
         ("print(os.environ[name], os.environ.get(name)); import transformers", ["transformers"]),
-        ("torch.set_default_dtype(kind); import sklearn", []),
+        ("torch.set_default_dtype(kind); import peft", []),
         ("load_dotenv(); import transformers", []),
         ("sys.path.insert(0, 'vendored'); import transformers", []),
     ],
@@ -133,13 +133,9 @@ def test_lightning_is_preloaded_and_knows_its_rank(launch: Callable[..., Launche
 
 
 UNSAFE = {
-    "reads_rank": ("import os; RANK = os.getenv('RANK')", "reads RANK at import"),
-    "seeds_torch": ("import torch; torch.manual_seed(1)", "seeds or draws"),
-    "seeds_python": ("import random; random.seed(1)", "seeds Python's"),
-    "draws_alone": ("import random; shared = random.Random()", "creates a random generator"),
-    "connects": ("import socket; held = socket.socket()", "connection open"),
-    "crashes": ("import os; 'RANK' in os.environ or os._exit(1)", "crashes"),
-    "threads": ("import threading as t; t.Thread(target=t.Event().wait, daemon=True).start()", "starts a thread"),
+    "peft": ("import os; RANK = os.getenv('RANK')", "reads RANK at import"),
+    "trl": ("import os; 'RANK' in os.environ or os._exit(1)", "crashes"),
+    "evaluate": ("import threading as t; t.Thread(target=t.Event().wait, daemon=True).start()", "starts a thread"),
 }
 
 
@@ -147,19 +143,15 @@ UNSAFE = {
 def test_an_unsafe_library_costs_only_its_own_import(
     launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    site, libraries = (
-        tmp_path / "hook/site",
-        {name: code for name, (code, _) in UNSAFE.items()} | {"safe": "import torch; torch.cuda.is_available()", "project": ""},
-    )
-    files = {f"{name}/{stem}.py": code for name, code in libraries.items() for stem in ("__init__", *range(LARGE_FILES))}
-    for name, text in (files | {"project-1.dist-info/direct_url.json": "{}", "project-1.dist-info/RECORD": "project/0.py"}).items():
-        (site / name).parent.mkdir(parents=True, exist_ok=True)
-        (site / name).write_text(text)
-    (site.parent / "sitecustomize.py").write_text(f"import sys; sys.path.append({str(site)!r})")
+    (site := tmp_path / "hook/site").mkdir(parents=True)
+    libraries = {name: code for name, (code, _) in UNSAFE.items()} | {"datasets": "import torch; torch.cuda.is_available()", "unknown": ""}
+    for name, text in libraries.items():
+        (site / f"{name}.py").write_text(text)
+    (site.parent / "sitecustomize.py").write_text(f"import sys; sys.path.insert(1, {str(site)!r})")
     monkeypatch.setenv("PYTHONPATH", str(site.parent))
-    code = f"import sys; print(*sys.modules.keys() & {[*libraries]}); import {', '.join(libraries)}; print(reads_rank.RANK)"
+    code = f"import sys; print(*sys.modules.keys() & {[*libraries]}); import {', '.join(libraries)}; print(peft.RANK)"
     launcher = launch(["python", "-c", code], framework="pytorch")
-    assert [launcher.run(), launcher.run()] == [(0, "safe\n0\n"), (0, "safe\n1\n")]
+    assert [launcher.run(), launcher.run()] == [(0, "datasets\n0\n"), (0, "datasets\n1\n")]
     for name, (_, reason) in UNSAFE.items():
         assert reason in launcher.ready.left_to_ranks[name]
 
