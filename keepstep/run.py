@@ -64,7 +64,7 @@ class Run:
         """The finished steps of this stage, including those before a restart. Before ``restore``, the step that it will load."""
         stage = self._session.stage
         if stage.steps_elsewhere is None:
-            stage.asked_step |= not sys._getframe(1).f_globals.get("__name__", "").startswith("keepstep.")
+            stage.asked_step = True
         return stage.steps
 
     @property

@@ -140,7 +140,7 @@ class _Train(Training):
         self._history: tuple[int, str] = (0, "")  # number of log entries, and their lines of JSON
         self._loss = torch.zeros(())  # the loop's sum since its last log entry
         self._owes_loss = False  # that sum is restored, and the loop does not have it yet
-        self._validates_first = trainer.args.eval_on_start and not self.run.steps
+        self._validates_first = trainer.args.eval_on_start and not self.run._session.stage.steps
         self._until_first_epoch = call.enter_context(LOOP.replace(trainer.args, eval_on_start=self._validates_first))
         patches.wrap(LOOP, trainer, training_step=self._train_batch, _maybe_log_save_evaluate=self._log_save_evaluate)
         patches.wrap(LOOP, trainer, evaluate=self._evaluate, predict=partial(self.in_phase, "eval"))

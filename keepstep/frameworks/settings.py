@@ -22,9 +22,9 @@ from keepstep.snapshot.tree import SCALARS, flatten, unflatten
 
 CHANGED = "Settings have changed since the restored state was saved: {changes}"
 KEPT = "not applied, because training has changed it to {saved}"
+NEEDS_RETRY = "not applied, because a restart keeps the saved value. To change it, retry the job"
 SAMPLED = 1024  # values of an array, such as a table of rates
 LISTED = 12  # changes in one event
-_NO_SETTINGS = ("seed", "rank", "world_size", "replicas", "start", "time")  # parts of names whose values may differ at every start
 
 
 @dataclass(frozen=True)
@@ -95,8 +95,7 @@ def is_close(a: Any, b: Any) -> bool:
 @cache
 def _constructor_arguments(kind: type) -> frozenset[str]:
     constructors = (vars(base).get("__init__") for base in kind.__mro__)
-    names = {name for each in constructors if inspect.isfunction(each) for name in inspect.signature(each).parameters}
-    return frozenset(name for name in names if not any(word in name for word in _NO_SETTINGS))
+    return frozenset(name for each in constructors if inspect.isfunction(each) for name in inspect.signature(each).parameters)
 
 
 def _arguments(owner: Any) -> dict[str, Any]:
@@ -118,7 +117,8 @@ class Settings:
         self._arguments = {name: found for name, owner in self._objects.items() if (found := _arguments(owner))}
         self._text: str | None = None
         self._old: dict[str, Any] = {}
-        self._changes: list[Change] = []
+        self._optimizer_changes: list[Change] = []
+        self._argument_changes: list[Change] = []
         self.is_other_job = False  # than the one that saved the restored state
         self.is_rebuilt = False  # the script may have built its parts as they were at the restored step
 
@@ -138,8 +138,9 @@ class Settings:
         """Record the settings of optimizers that have replaced others."""
         self._text = None
 
-    def watch(self) -> None:
-        """Watch for settings that the script overwrites between now and its first step."""
+    def find_overwritten(self) -> list[Change]:
+        """Return the rates that the script has set itself between ``merge_optimizers`` and the end of its first step."""
+        return []
 
     def state(self) -> str:
         """Return the record for a snapshot. It is text, so that snapshots need not walk through it."""
@@ -156,8 +157,8 @@ class Settings:
     def merge(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Apply the changed settings to parts that were just restored, and return them."""
         if self._old:
-            parts, changes = self.merge_optimizers(parts, self._old["optimizers"])
-            self._changes = [*changes, *self._merge_arguments(self._old["arguments"])]
+            parts, self._optimizer_changes = self.merge_optimizers(parts, self._old["optimizers"])
+            self._argument_changes = list(self._merge_arguments(self._old["arguments"]))
         return parts
 
     def _merge_arguments(self, before: dict[str, Any]) -> Iterator[Change]:
@@ -167,17 +168,30 @@ class Settings:
                 old, saved = before.get(name, {}).get(key, new), getattr(owner, key, new)
                 if old == new or same(old, new) or (saved == new and name not in self._owners):
                     continue
-                if saved == old:
+                note = ""
+                if saved == old and self.is_other_job:
                     setattr(owner, key, new)
-                yield Change(f"{name}.{key}", old, new, "" if saved in (old, new) else KEPT.format(saved=shown(saved)))
+                elif saved == old:  # the job is unchanged, so the value differs at every start, as a drawn seed does
+                    note = NEEDS_RETRY
+                elif saved != new:
+                    note = KEPT.format(saved=shown(saved))
+                yield Change(f"{name}.{key}", old, new, note)
 
     @property
     def changed_names(self) -> list[str]:
-        return [change.name for change in self._changes[:LISTED]]
+        """The settings that were changed on purpose, so that training should not continue as before."""
+        arguments = self._argument_changes if self.is_other_job else []
+        return [change.name for change in self._optimizer_changes + arguments][:LISTED]
+
+    @property
+    def differing_names(self) -> list[str]:
+        """All settings that the script has built differently this time."""
+        return [change.name for change in self._optimizer_changes + self._argument_changes][:LISTED]
 
     def events(self) -> list[tuple[EventReason, str]]:
-        """Return what the job should report. Call it in the first step."""
-        changes, self._changes, self._old = self._changes, [], {}
+        """Return what the job should report. Call it once, in the first step."""
+        self._old = {}
+        changes = self.find_overwritten() + self._optimizer_changes + self._argument_changes
         return [(EventReason.SETTINGS_CHANGED, CHANGED.format(changes=listed(changes)))] if changes else []
 
 

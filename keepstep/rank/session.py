@@ -85,8 +85,6 @@ class Session:
             self.reporter.restored(stage.elastic)
         if environment.shm and (has_rivals() or withdraw_protection(environment)):  # a rival's level stays
             stage.attach(FOLLOWS_STEP_DOWN, lambda: True)
-        if stage.steps:
-            stage.settings.watch()
         stage.step_ended = time.perf_counter()
         return environment.restore.source if saved and environment.restore else Source.NONE
 

@@ -51,7 +51,7 @@ class Stage:
         self.stepped = False  # in this process
         self.step_ended: float | None = None  # seconds of ``perf_counter``
         self.calls_noted = False
-        self.asked_step = False  # the script has read ``run.steps`` before ``run.restore``
+        self.asked_step = False  # the script has read ``run.steps`` before ``run.restore``. Our own code reads ``Stage.steps`` there
         self.elastic = False
         self.memory: dict[str, Any] = {}  # for trainers; not saved
         self.unsampled_parts: Collection[str] = ()  # too slow to read for a sketch
@@ -112,7 +112,7 @@ class Stage:
         if hashes := self._stages.caller.key.hyperparameters:
             self.attach(HYPERPARAMETERS, lambda: hashes)
         if saved is not None:
-            self._stages.warn_if_doubtful(saved, self.settings.changed_names)
+            self._stages.warn_if_doubtful(saved, self.settings.differing_names)
         self._parts, self.elastic = parts, elastic and self._stages.others_are_elastic
         self._structure = self._framework.structure(parts)
         self._find_listeners()
@@ -164,7 +164,9 @@ class Stage:
             self._warn(EventReason.STATE_NOT_SAVED, OPEN_WINDOW, WINDOW_LOST)
         self.stepped, self._restored_attached = True, {}
         self._stages.first_step()
-        for reason, text in self.settings.events():
+        with restrict_pickle(SOURCES.is_imported):  # schedulers load their states again
+            events = self.settings.events()
+        for reason, text in events:
             self._warn(reason, text, text)
 
     def count_step(self, fresh: dict[str, Any]) -> None:

@@ -6,9 +6,8 @@ start. Running the old ones too shows by which factor a plateau or the script ha
 
 from __future__ import annotations
 
-import contextlib
 import inspect
-import re
+import math
 import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -17,18 +16,15 @@ from typing import Any
 
 import torch
 from torch.optim import Optimizer, RMSprop
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
-from keepstep.frameworks.pytorch.overwrites import Overwrites
-from keepstep.frameworks.settings import Change, Settings, changes_between, is_close, listed, merged, plain, rescaled, shown
-from keepstep.reasons import EventReason
+from keepstep.frameworks.attributes.kinds import has_state_dict
+from keepstep.frameworks.settings import Change, Settings, changes_between, is_close, merged, plain, rescaled, shown
 from keepstep.snapshot.elastic import copied, same
 
-OVERWRITTEN = (
-    "Your script overwrote restored settings before its first update: {changes}. So training does not continue as before the restart. "
-    "Set them before run.restore instead: KeepStep applies a changed value and keeps its schedule"
-)
+OVERWRITTEN = "your script overwrote it after run.restore. To keep its schedule, set it before"
 NEEDS_STATE = "not applied, because the saved optimizer has no state for it"
+RATE_TOLERANCE = 1e-5  # relative; a rate may be a tensor of float32
 Groups = list[dict[str, Any]]
 _NO_SETTINGS = frozenset({"params", "param_names", "foreach", "fused", "capturable", "differentiable"})
 _SCHEDULED = frozenset({"lr", "initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum"})  # what schedulers read from a group
@@ -44,7 +40,6 @@ class TorchSettings(Settings):
     def __init__(self, parts: Mapping[str, Any]) -> None:
         super().__init__(parts)
         self._schedules: dict[str, Schedule] = {}
-        self._overwrites: Overwrites | None = None
         self.follow(parts)
 
     def has_arguments(self, part: Any) -> bool:
@@ -70,17 +65,17 @@ class TorchSettings(Settings):
         return {name: schedule.record for name, schedule in self._schedules.items()}
 
     def merge_optimizers(self, parts: dict[str, Any], old: dict[str, Any]) -> tuple[dict[str, Any], list[Change]]:
-        known = {name: schedule for name, schedule in self._schedules.items() if name in old}
-        return parts, [
-            change for name, schedule in known.items() for change in schedule.merge(old[name], self.is_other_job, self.is_rebuilt)
-        ]
+        changes = []
+        for name, schedule in self._schedules.items():
+            if name in old:
+                found = schedule.merge(old[name], self.is_other_job, self.is_rebuilt)
+                if found or (self.is_other_job and schedule.schedulers):  # otherwise, a repeated step shows an overwritten rate
+                    schedule.remember_rates()
+                changes += found
+        return parts, changes
 
-    def watch(self) -> None:
-        self._overwrites = Overwrites({name: schedule.optimizer for name, schedule in self._schedules.items()})
-
-    def events(self) -> list[tuple[EventReason, str]]:
-        changes, self._overwrites = self._overwrites.finish() if self._overwrites else [], None
-        return super().events() + ([(EventReason.STATE_CHANGED, OVERWRITTEN.format(changes=listed(changes)))] if changes else [])
+    def find_overwritten(self) -> list[Change]:
+        return [change for schedule in self._schedules.values() for change in schedule.find_overwritten()]
 
 
 class Schedule:
@@ -89,6 +84,7 @@ class Schedule:
     def __init__(self, name: str, optimizer: Optimizer, schedulers: dict[str, Any]) -> None:
         self.name, self.optimizer, self.schedulers = name, optimizer, schedulers
         self._groups, self._states = self._read_groups(), self._read_states()
+        self._merged: tuple[Groups, dict[str, Any]] | None = None  # see ``remember_rates``
         self.record = {
             "defaults": plain({key: value for key, value in getattr(optimizer, "defaults", {}).items() if key not in _NO_SETTINGS}),
             "groups": plain(self._groups),
@@ -100,7 +96,8 @@ class Schedule:
 
     def merge(self, old: dict[str, Any], is_other_job: bool, is_rebuilt: bool) -> list[Change]:
         """Apply what has changed since the record ``old``, and return it. Call it after the saved state is restored."""
-        if same(old, self.record):
+        new_functions = list(_function_changes(self.schedulers)) if is_other_job else []
+        if same(old, self.record) and not new_functions:
             return []
         saved, states = self._read_groups(), self._read_states()
         # The groups of a used optimizer may come from the script's own checkpoint, which is a newer one at each restart.
@@ -108,12 +105,13 @@ class Schedule:
         by_group = not (used or is_rebuilt) and len(old["groups"]) == len(self._groups) == len(saved)
         before, after = (old["groups"], self.record["groups"]) if by_group else self._by_defaults(old["defaults"], plain(saved))
         edits = [self._edits(*each) for each in zip(before, after, plain(saved), strict=True)]
-        rescheduled = list(self._scheduler_changes(old, plain(states)))
+        rescheduled = list(self._scheduler_changes(old, plain(states))) or new_functions
         if not rescheduled and not any(edits):
             return []
         replayed = None
         if rescheduled or any(_SCHEDULED & edit.keys() for edit in edits):
-            replayed = self._replay(old, saved, states) if by_group else None
+            is_same_code = not new_functions and not any(changes_between("", old["kinds"], self.record["kinds"]))
+            replayed = self._replay(old, saved, states, is_same_code) if by_group else None
             self._merge_states(old["states"], states, before, after, replayed is not None)
         if replayed is None:
             moves = [edit | ({"lr": edit["initial_lr"]} if "initial_lr" in edit else {}) for edit in edits]
@@ -121,6 +119,29 @@ class Schedule:
             moves = [{key: (a.get(key), b[key]) for key in b if a.get(key) != b[key]} for a, b in zip(*replayed, strict=True)]
         self._write_groups([self._moved(*each) for each in zip(saved, moves, strict=True)])
         return [*self._described(edits, bool(rescheduled)), *rescheduled]
+
+    def remember_rates(self) -> None:
+        self._merged = self._read_groups(), self._read_states()
+
+    def find_overwritten(self) -> list[Change]:
+        """Return the first rate that differs from what the schedulers alone make of the remembered one."""
+        if self._merged is None:
+            return []
+        groups, states = self._merged
+        groups_now, states_now = self._read_groups(), self._read_states()
+        stepped = [name for name in states if not same(plain(states[name]), plain(states_now[name]))]
+        if not all(_counts_steps(self.schedulers[name]) for name in stepped):
+            return []
+        try:
+            expected = self._run(groups, states, {name: _position(states_now[name]) - _position(states[name]) for name in stepped})
+        except Exception:  # the user's scheduler may raise anything
+            return []
+        finally:
+            self._write_groups(groups_now)
+            for name, state in states_now.items():
+                self.schedulers[name].load_state_dict(state)
+        rates = ((a.get("lr"), b.get("lr")) for a, b in zip(expected, plain(groups_now), strict=True))
+        return [Change(f"{self.name}.lr", *pair, OVERWRITTEN) for pair in rates if _rates_differ(*pair)][:1]
 
     # -- what has changed
 
@@ -168,13 +189,13 @@ class Schedule:
 
     # -- applying it
 
-    def _replay(self, old: dict[str, Any], saved: Groups, states: dict[str, Any]) -> tuple[Groups, Groups] | None:
+    def _replay(self, old: dict[str, Any], saved: Groups, states: dict[str, Any], is_same_code: bool) -> tuple[Groups, Groups] | None:
         """Run the old schedule and then the new one to the saved position. Return the groups of each, or None if that is impossible."""
         positions = {name: _position(states[name]) for name, scheduler in self.schedulers.items() if _counts_steps(scheduler)}
         if not positions:
             return None
         try:
-            if old["kinds"] == self.record["kinds"]:
+            if is_same_code and positions.keys() <= old["states"].keys():
                 before = self._run(old["groups"], old["states"], positions)
             else:  # we no longer have the old code
                 rates = [{key: plain(group[key]) for key in _SCHEDULED & group.keys()} for group in saved]
@@ -237,10 +258,27 @@ def _identity(value: Any) -> int:
 
 
 def _is_scheduler(value: Any) -> bool:
-    """Whether it is a scheduler. Those of timm and of many scripts have another base class."""
-    if isinstance(value, Optimizer | torch.nn.Module) or not isinstance(getattr(value, "__dict__", {}).get("optimizer"), Optimizer):
+    """Whether it is a scheduler. Those of timm and of many scripts have another base class: they hold an optimizer but don't save it."""
+    fields = getattr(value, "__dict__", {})
+    if isinstance(value, Optimizer | torch.nn.Module) or not isinstance(fields.get("optimizer"), Optimizer):
         return False
-    return hasattr(value, "state_dict") and any(re.search("Sched|LR|Warm|Noam", base.__name__) for base in type(value).__mro__)
+    if isinstance(value, LRScheduler):
+        return True
+    if not has_state_dict(value) or _has_training_state(fields):
+        return False
+    state = value.state_dict()
+    return isinstance(state, dict) and not _has_training_state(state)
+
+
+def _has_training_state(tree: Any) -> bool:
+    """Whether a tree has weights, the state of an optimizer, or a part such as a model."""
+    if isinstance(tree, dict):
+        return "param_groups" in tree or any(map(_has_training_state, tree.values()))
+    if isinstance(tree, list | tuple):
+        return any(map(_has_training_state, tree))
+    if torch.is_tensor(tree):
+        return bool(tree.ndim > 1)
+    return hasattr(type(tree), "state_dict") and not isinstance(tree, Optimizer | LRScheduler)
 
 
 def _has_stepped(optimizer: Optimizer) -> bool:
@@ -265,15 +303,31 @@ def _settings(state: Any) -> Any:
 
 
 def _kind(scheduler: Any) -> dict[str, Any]:
-    """Return what defines a scheduler besides its state: its class, its function, and the numbers that the function refers to."""
+    """Return what defines a scheduler besides its state: its class, its function, and the numbers that ``partial`` gives to it."""
     found: dict[str, Any] = {"type": type(scheduler).__name__}
     for function in getattr(scheduler, "lr_lambdas", ()):
         values = dict(function.keywords) if isinstance(function, partial) else {}
         function = function.func if isinstance(function, partial) else function
         if inspect.isfunction(function):
-            with contextlib.suppress(ValueError):  # a variable has no value yet
-                used = inspect.getclosurevars(function)
-                values |= {**used.nonlocals, **{name: value for name, value in used.globals.items() if name.isupper()}}
             found["function"] = function.__name__
         found |= {name: value for name, value in values.items() if type(value) in (int, float)}
     return found | {str(i): _kind(inner) for i, inner in enumerate(getattr(scheduler, "_schedulers", ()))}
+
+
+def _function_changes(schedulers: Mapping[str, Any]) -> Iterator[Change]:
+    """Yield a change for each restored ``LambdaLR`` whose function now gives another rate at the saved position."""
+    for name, scheduler in schedulers.items():
+        yield from _function_changes({f"{name}.{i}": inner for i, inner in enumerate(getattr(scheduler, "_schedulers", ()))})
+        if not isinstance(scheduler, LambdaLR) or scheduler.last_epoch < 0 or any(scheduler.state_dict().get("lr_lambdas", ())):
+            continue  # a call could change a function that has a state
+        try:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # about a call outside of a step
+                rates = zip(plain(scheduler.get_last_lr()), plain(scheduler.get_lr()), strict=False)
+        except Exception:  # the function may use a variable that has no value yet
+            continue
+        yield from [Change(f"{name}.lr", *pair) for pair in rates if _rates_differ(*pair)][:1]
+
+
+def _rates_differ(a: Any, b: Any) -> bool:
+    return isinstance(a, int | float) and isinstance(b, int | float) and not math.isclose(a, b, rel_tol=RATE_TOLERANCE)

@@ -96,7 +96,7 @@ def _prepare_stage(run: keepstep.run.Run, call: FitCall) -> None:
     run._session.stage.memory[_FIT_COUNT] = 0
     if (earlier := step_down.recall()) and step_down.repeat(earlier, has_checkpoint=False):
         _abandoned[call.model] = step_down, earlier.reason, earlier.remedy
-    elif run.steps:
+    elif run._session.stage.steps:
         call.create_variables()
 
 

@@ -49,7 +49,7 @@ def has_saved_state(hyperparameters: Hyperparameters) -> bool:
     run = current_or_start("pytorch")
     run._session.end_stage()
     expect_training(hyperparameters)
-    return run.steps > 0
+    return run._session.stage.steps > 0
 
 
 def replaces_checkpoint(checkpoint: object, hyperparameters: Hyperparameters) -> bool:
@@ -123,7 +123,7 @@ class Training:
 
     def validate_first(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         """Call the validation that precedes training, except after a restart: a callback would take the untrained model for the best."""
-        if self.run.steps:
+        if self.run._session.stage.steps:
             return None
         attributes = Attributes(by_class(self.owners()), {}, lambda *_: None)
         result = method(*args, **options)

@@ -17,7 +17,6 @@ from torch.optim import lr_scheduler as lr
 from keepstep.frameworks.pytorch.adapter import Torch
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
-from keepstep.reasons import EventReason
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.group import alone
 
@@ -80,6 +79,13 @@ def train(
     return used
 
 
+@pytest.fixture
+def retry(shm: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
+    """Return a function after which the runs belong to another job."""
+    monkeypatch.setenv("KEEPSTEP_CHECKPOINT_DIR", str(shm / "first"))
+    return partial(monkeypatch.setenv, "KEEPSTEP_CHECKPOINT_DIR", str(shm / "retry"))
+
+
 def events(shm: Path) -> list[str]:
     return [f"{reason}: {text}" for _, reason, text in notes(shm, ()).values()]
 
@@ -91,19 +97,24 @@ def approx(used: list[tuple[float, ...]]) -> list[Any]:
 @pytest.mark.slow
 @pytest.mark.parametrize("change", [{}, {"rate": 0.02}, {"length": 24, "weight_decay": 0.5}], ids=str)
 @pytest.mark.parametrize("name", SCHEDULES)
-def test_training_continues_like_a_run_that_had_the_new_settings_from_the_start(shm: Path, name: str, change: dict[str, Any]) -> None:
+def test_training_continues_like_a_run_that_had_the_new_settings_from_the_start(
+    shm: Path, retry: Callable[[], None], name: str, change: dict[str, Any]
+) -> None:
     make = SCHEDULES[name]
     expected = train(shm, range(11), make, **change)
     train(shm, range(5), make)
+    retry()
     used = train(shm, range(5, 8), make, **change) + train(shm, range(8, 11), make, **change)
     assert used == (approx(expected[5:]) if change else expected[5:])
     assert len(events(shm)) == bool(change)
+    assert "overwrote" not in str(events(shm))
     assert "rate" not in change or " from 0.1 to 0.02" in events(shm)[0]
     assert "length" not in change or "optimizer.weight_decay from 0.01 to 0.5; scheduler0." in events(shm)[0]
 
 
-def test_the_event_names_each_setting_with_both_values(shm: Path) -> None:
+def test_the_event_names_each_setting_with_both_values(shm: Path, retry: Callable[[], None]) -> None:
     train(shm, range(3), SCHEDULES["steps"])
+    retry()
     (used,) = train(shm, range(3, 4), SCHEDULES["steps"], rate=0.04, length=24, decay=0.99, amsgrad=True)
     assert used == (0.02, 0.15, 0.9, 0.01, 0.99)
     assert events(shm) == [
@@ -111,6 +122,52 @@ def test_the_event_names_each_setting_with_both_values(shm: Path) -> None:
         "because the saved optimizer has no state for it); optimizer.lr from 0.1 to 0.04 (its schedule is now at 0.02); "
         "scheduler0.milestones from [2, 8] to [3, 12]; average.decay from 0.9 to 0.99"
     ]
+
+
+class Masking(Average):
+    def __init__(self, seed: int, lora_rank: int, restart_time: int) -> None:
+        self.seed = seed
+        self.lora_rank = lora_rank
+        self.restart_time = restart_time
+
+
+@pytest.mark.parametrize(("is_retry", "expected"), [(True, 2), (False, 1)])
+def test_only_a_retry_changes_arguments_whatever_their_names(shm: Path, retry: Callable[[], None], is_retry: bool, expected: int) -> None:
+    run = torch_run(shm, 0)
+    run.restore(masking=Masking(1, 1, 1))
+    run.step()
+    if is_retry:
+        retry()
+    run = torch_run(shm, 1)
+    masking = run.restore(masking=Masking(2, 2, 2)).masking
+    assert bool(run._session.stage.settings.changed_names) is is_retry
+    run.step()
+    assert set(vars(masking).values()) == {expected}
+    (event,) = events(shm)
+    assert event.count(" from 1 to 2") == 3
+    assert ("not applied" in event) is not is_retry
+
+
+class Ramp(Average):
+    """A scheduler by neither its name nor its base class."""
+
+    def __init__(self, optimizer: Any, length: int) -> None:
+        self.optimizer = optimizer
+        self.rates = [step / length for step in range(8)]
+        self.updates = 0
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"rates": self.rates, "updates": self.updates}
+
+    def step(self) -> None:
+        self.updates += 1
+        self.optimizer.param_groups[0]["lr"] = self.rates[self.updates]
+
+
+def test_a_scheduler_may_have_any_name(shm: Path, retry: Callable[[], None]) -> None:
+    train(shm, range(3), lambda o, n: [Ramp(o, n)])
+    retry()
+    assert train(shm, range(3, 5), lambda o, n: [Ramp(o, n)], length=32)[-1][0] == 4 / 32
 
 
 def halve(step: int, rate: float) -> float:
@@ -150,18 +207,15 @@ def test_a_script_that_builds_its_optimizer_for_the_restored_step_changes_nothin
 
 
 @pytest.mark.parametrize(
-    ("options", "line", "words"),
-    [
-        ({"make": SCHEDULES["steps"]}, lambda optimizer: optimizer.param_groups[0].update(lr=0.1), "optimizer.lr from 0.05 to 0.1"),
-        ({"by_hand": halve}, lambda optimizer: optimizer.param_groups[1].update(eps=0.5), "optimizer.eps from 1e-08 to 0.5"),
-        ({}, lambda optimizer: lr.LinearLR(optimizer, 0.5), "optimizer.lr from 0.1 to 0.05"),
-    ],
+    ("options", "rate"), [({"make": SCHEDULES["steps"]}, 0.4), ({"make": SCHEDULES["steps"]}, 0.1), ({"by_hand": halve}, 0.4)]
 )
-def test_overwriting_a_restored_setting_is_reported(shm: Path, options: dict[str, Any], line: Callable[[Any], None], words: str) -> None:
+def test_a_retry_reports_an_overwritten_rate(shm: Path, retry: Callable[[], None], options: dict[str, Any], rate: float) -> None:
     train(shm, range(4), **options)
-    train(shm, range(4, 6), after_restore=line, **options)
+    retry()
+    used = train(shm, range(4, 6), rate=rate, after_restore=lambda optimizer: optimizer.param_groups[0].update(lr=rate), **options)
+    assert [each[0] for each in used] == [rate, rate]
     (event,) = events(shm)
-    assert event.startswith(f"{EventReason.STATE_CHANGED}: Your script overwrote restored settings before its first update: {words}")
+    assert f"optimizer.lr from {rate / 2} to {rate} (your script overwrote it after run.restore" in event
 
 
 def test_a_loop_may_set_its_rate_by_hand(shm: Path) -> None:
@@ -185,12 +239,11 @@ def test_a_new_rate_in_other_frameworks(request: pytest.FixtureRequest, shm: Pat
     assert " from 0.5 to 0.125 (its schedule is now at 0.0625)" in found["events="]
 
 
-def test_a_retry_changes_the_rate_that_a_script_gives_a_used_optimizer(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_retry_changes_the_rate_that_a_script_gives_a_used_optimizer(shm: Path, retry: Callable[[], None]) -> None:
     def second_stage(rate: float, run: Any, optimizer: Any) -> None:
         has_trained(run, optimizer)
         optimizer.param_groups[0]["lr"] = rate
 
-    monkeypatch.setenv("KEEPSTEP_CHECKPOINT_DIR", str(shm / "first"))
     train(shm, range(4), prepare=partial(second_stage, 0.5), by_hand=halve)
-    monkeypatch.setenv("KEEPSTEP_CHECKPOINT_DIR", str(shm / "retry"))
+    retry()
     assert train(shm, range(4, 5), prepare=partial(second_stage, 0.125))[0][0] == 0.0625

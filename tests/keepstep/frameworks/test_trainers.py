@@ -176,10 +176,11 @@ def test_a_best_model_that_is_gone_is_named_unless_repeated_steps_replace_it(scr
 def test_changed_settings_win(script: Script, library: str) -> None:
     expected = script.run(f"{library} settings new_settings")[0]["settings="].split()
     script.run(f"{library} settings kill:3", code=-9)
-    found = script.run(f"{library} settings new_settings", after=3)[0]["settings="].split()
+    found = replace(script, job="retry").run(f"{library} settings new_settings", after=3)[0]["settings="].split()
     assert list(map(float, found)) == pytest.approx(list(map(float, expected)))
     assert ".lr from 0.01 to 0.002" in script.warnings()
     assert "patience from 100 to 50" in script.warnings()
+    assert "overwrote" not in script.warnings()
 
 
 @both
