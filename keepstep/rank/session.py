@@ -29,7 +29,6 @@ from keepstep.rank.stop import Stop
 from keepstep.reasons import EventReason
 from keepstep.snapshot.admission import NoRoomForSnapshots
 from keepstep.snapshot.tree import CAPTURE_ERRORS, StateError, StateUnavailable
-from keepstep.snapshot.writer import SnapshotWriter
 from keepstep.stages.handover import release
 from keepstep.stages.hyperparameters import Hyperparameters
 from keepstep.stages.sequence import Stages
@@ -69,7 +68,7 @@ class Session:
         with self.reporter.phase(RankPhase.RESTORE):
             saved = stage.load(parts, elastic, environment.place.rank)
             if environment.shm:
-                self.snapshots.writer = SnapshotWriter(environment.shm, environment.place, stage.job_steps, environment.neighbor)
+                self.snapshots.open_writer(is_resumed=saved is not None)
                 self.snapshots.is_optional = self.is_unasked and not (environment.restore or environment.trial or self.stages.has_others)
                 stage.watch_script(environment.place.world_size)
                 self.snapshots.verifier.begin(saved.own if saved else None)

@@ -13,6 +13,7 @@ from keepstep.frameworks.registry import Adapter
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase
+from keepstep.protocol.verification import Verification, read_verdict
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.background import Background
 from keepstep.rank.metrics import Metrics
@@ -75,6 +76,16 @@ class Snapshots:
         self.verifier = Verifier(environment, framework, stage)
         self._start_s = 0.0  # that it took to start the copy in the background
         self._resumed_at: int | None = None  # the first step after a restart that has kept the interval
+        self._reached_step = 0  # of the newest state from before the restart; steps up to it are repeated on purpose
+        self._may_be_held = False  # the agent pins that state until all ranks have given their verdict
+
+    def open_writer(self, is_resumed: bool) -> None:
+        environment, restore, step = self._environment, self._environment.restore, self._stage.job_steps
+        assert environment.shm is not None
+        if is_resumed and restore and restore.step == step:
+            step = self._reached_step = restore.newest_step or step
+            self._may_be_held = True
+        self.writer = SnapshotWriter(environment.shm, environment.place, step, environment.neighbor)
 
     def resume(self, own: OwnState) -> None:
         """Go on with the interval from before the restart. Rank 0 confirms it, because ranks may have saved different ones."""
@@ -100,13 +111,18 @@ class Snapshots:
         stage, board, every = self._stage, self._reporter.board, self._environment.every_steps
         assert board is not None
         step, flight = stage.job_steps, self.background.flight
+        if step == self._reached_step == self.writer.newest:  # the snapshot from before the restart serves this stage
+            self.newest_step = self.regular_step = step
+            return
+        if step < self._reached_step:
+            return
         if flight and (flight.has_ended or flight.draft.header.pinned):  # the coordinator gives up on a pin that is two steps late
             self.land()
         if not self.background.flight:
             self.writer.tend((every is not None and -step % every <= PIN_LEAD) or board.checkpoint_request >= step)
         pin = (every is not None and step % every == 0) or board.checkpoint_request == step
         self.overdue = self.overdue or self.interval.due(step)
-        pin = pin or self._pin_overdue
+        pin = (pin or self._pin_overdue) and step != self._reached_step  # storage has that one
         self._pin_overdue = pin and stage.delays_snapshot
         if stage.delays_snapshot:
             self.overdue |= self._agreement.stop_at == step
@@ -178,6 +194,8 @@ class Snapshots:
         if self.background.flight and not (pin or is_last) and writer.verdict() is not None:
             return  # its round has not even begun
         self.land()
+        if self._may_be_held and (pin or is_last):
+            self._await_release(writer)
         if not writer.takes(self._stage.job_steps, pin, is_last):
             return
         if self.is_guarded and self._agreement.abandonment(self._stages.begun):
@@ -196,6 +214,15 @@ class Snapshots:
             self._reporter.settle_metrics()  # a restart from this snapshot never reports these steps again
         self.verifier.store_sketches()
         self._save(pin, is_regular)
+
+    def _await_release(self, writer: SnapshotWriter) -> None:
+        """A rank pins one step at a time, so the held one would cost this checkpoint. Wait once, if it is about to be released."""
+        shm, place = self._environment.shm, self._environment.place
+        assert shm is not None
+        verdict = read_verdict(shm, place.rank, place.generation)
+        self._may_be_held = verdict is None
+        if verdict and (verdict.verification is not Verification.DIFFERS or writer.limit < SLOTS):
+            writer.await_unpin(self._reached_step)
 
     def _drain(self) -> float:
         """Wait for the device, and return the seconds. It still trains, so they count as training time."""

@@ -5,7 +5,7 @@ safetensors image. A description has the checksums of the image's blocks, then J
 shared part is this rank's portion of the state that is equal on all ranks. A replica from another node can replace it alone.
 
 - The writer sets WRITING first and COMPLETE last. Readers use only complete slots, so a writer killed in between does no harm.
-- Only the rank writes a slot, except that an agent may clear ``pinned`` and set ``state`` to INVALID. It also completes
+- Only the rank writes a slot, except that an agent may change ``pinned`` and set ``state`` to INVALID. It also completes
   and repairs slots, before the rank has restored.
 """
 
@@ -271,6 +271,13 @@ def invalidate(shm: Path, rank: int, step: int) -> bool:
         _put(path, AT_STATE, INVALID)
         _put(path, AT_PINNED, 0)
     return bool(paths)
+
+
+def pin(shm: Path, ranks: Sequence[int], step: int) -> None:
+    """Keep ranks from overwriting the snapshots of ``step``. Call it before they restore."""
+    for _, _, path, header in headers(shm, ranks):
+        if header.complete and header.step == step:
+            _put(path, AT_PINNED, 1)
 
 
 def unpin(shm: Path, ranks: Sequence[int], step: int) -> None:

@@ -37,6 +37,7 @@ from keepstep.snapshot.third_slot import ThirdSlot
 
 ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
 ROUND_POLL_S = 0.002
+UNPIN_WAIT_S = 3.0  # for the coordinator to collect the verdicts on a resume
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,7 @@ class Written:
 
 
 class SnapshotWriter:
-    """Writes the snapshots of one rank. ``restored`` is the step from which this generation starts; newer snapshots are discarded."""
+    """Writes the snapshots of one rank. ``restored`` is the newest step from before this generation; newer snapshots are discarded."""
 
     def __init__(self, shm: Path, place: RankPosition, restored: int, neighbor: InboxAddress | None = None) -> None:
         discard_newer(shm, [place.rank], restored)
@@ -205,6 +206,14 @@ class SnapshotWriter:
         newest = self._newest()
         if newest is not None and not self._pinned():
             newest.pin()
+
+    def await_unpin(self, step: int) -> None:
+        """Wait at most UNPIN_WAIT_S while ``step`` is the only pinned one."""
+        deadline = time.monotonic() + UNPIN_WAIT_S
+        while self._newest() and time.monotonic() < deadline:
+            if [slot.header.step for slot in self._slots if slot.header.complete and slot.header.pinned] != [step]:
+                return
+            time.sleep(ROUND_POLL_S)
 
     def _newest(self) -> SlotFile | None:
         for slot in self._slots:

@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from keepstep.protocol.report import Source
 from keepstep.rank.strangers import TRUSTED_NETWORKS, trust
 from keepstep.snapshot.format import NodeShare
-from keepstep.snapshot.slots import discard_newer, unpin
+from keepstep.snapshot.slots import discard_newer, pin, unpin
 from workers.agent.gpu_memory import GpuOccupied
 from workers.agent.supervisor import Supervisor
 from workers.checkpoint.catalog import staged_name
@@ -203,9 +203,11 @@ class Agent(Supervisor):
 
     def _start_from(self, order: LaunchOrder) -> None:
         """Let the ranks restore. Every node has the state by now, so we can remove what was kept in case it failed."""
-        restored = order.restore.step if order.restore.source in (Source.MEMORY, Source.PEER) else 0
+        restored = order.restore.reached_step if order.restore.source in (Source.MEMORY, Source.PEER) else 0
         discard_newer(self.shm, self.ranks.numbers, restored)
-        keep_for(self.shm, self.ranks.numbers, self.spec.world_size, order.restore.step)
+        if order.restore.held_step is not None:
+            pin(self.shm, self.ranks.numbers, order.restore.held_step)
+        keep_for(self.shm, self.ranks.numbers, self.spec.world_size, restored or order.restore.step)
         drop_parity(self.shm, lambda head: head.step <= restored)
         self.parity = Parity(self.shm, order.parity_group, self.spec.world_size, order.generation, restored)
         self.redundancy.begin(order, restored, self.parity)

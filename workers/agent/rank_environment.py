@@ -119,7 +119,8 @@ def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder
     per_node, role, restore = spec.resources.processes_per_node, spec.role_of(rank), order.restore
     size = spec.processes if serves(role) else spec.world_size  # training ranks do not count the serving ones
     every, snapshot_every = spec.checkpoint.every_steps, spec.checkpoint.snapshot_every_steps
-    restore_from = RestoreFrom(restore.step, str(restore.source), staged, restore.world_size, _source_folders(spec, restore.step))
+    folders = _source_folders(spec, restore.step)
+    restore_from = RestoreFrom(restore.step, str(restore.source), staged, restore.world_size, folders, restore.newest_step)
     return RankConfig(
         place=RankPosition(rank, size, local_rank, min(per_node, size), order.generation),
         framework=spec.framework,
@@ -137,6 +138,7 @@ def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder
         role=role,
         unprotected=every is None and spec.checkpoint.every_seconds is None,
         min_protection=_demand_of_ranks(spec),
+        verifies=spec.restart.verification != "skip",
     )
 
 

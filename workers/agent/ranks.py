@@ -44,7 +44,7 @@ from workers.agent.warm_launchers import WarmLauncher
 from workers.agent.watched_rank import WatchedRank
 from workers.agent.working_dir import saved_folder
 from workers.checkpoint.storage import local_path
-from workers.contract.agent_messages import LaunchOrder
+from workers.contract.agent_messages import LaunchOrder, MergedVerdict
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import RankReport, RankState
 from workers.contract.secrets import Secrets
@@ -52,6 +52,7 @@ from workers.evidence.stacks import Evidence
 from workers.logs.capture import LogPump, log_name
 from workers.logs.last_words import LastWords
 from workers.logs.remote import RemoteLogs
+from workers.policy.verification import merge_verdicts
 from workers.preparation.runtime import NODE_RUNTIME
 from workers.system.processes import end_group
 
@@ -421,6 +422,9 @@ class Ranks:
             return tuple(replace(r.report, drill=self.drilled) for r in self._ranks.values())
         return tuple(r.report for r in self._ranks.values())
 
+    def verdict(self) -> MergedVerdict | None:
+        return merge_verdicts([rank.verdict for rank in self._training if rank.verdict])
+
     def metrics(self) -> dict[str, float]:
         rank = self._ranks.get(0)
         with contextlib.suppress(ValueError):
@@ -459,13 +463,13 @@ class Ranks:
 
     def read_boards(self) -> None:
         """Update the reports from the status pages. Calls ``changed`` if something is urgent."""
-        previous = [urgent(r.report) for r in self._ranks.values()]
+        previous = [(urgent(r.report), r.verdict) for r in self._ranks.values()]
         for number, rank in self._ranks.items():
             if rank.report.ended_at is None:
                 rank.read_board()
                 if rank.report.pid is not None:
                     rank.signs.sample(rank.report.pid, self._log_pump.progress(number), self.spec.timeouts.silence_s is not None)
-        if self._read_notes() or previous != [urgent(r.report) for r in self._ranks.values()]:
+        if self._read_notes() or previous != [(urgent(r.report), r.verdict) for r in self._ranks.values()]:
             self._changed()
 
     def _read_notes(self) -> bool:

@@ -11,11 +11,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from keepstep.protocol.verification import SketchHeader
 from keepstep.reasons import EventReason
 from keepstep.snapshot.slots import Header, StoredSnapshot, holdings, pinned_steps, unpin
 from workers.contract.agent_messages import Copy, HeldParity
 from workers.state.copies import copies, keep_own, set_aside
 from workers.state.parity_file import held_parity
+from workers.state.sketches import list_sketches
 
 SMALL = 16 << 20  # bytes of a snapshot that takes no longer to verify than an order takes to arrive
 
@@ -31,6 +33,7 @@ class SnapshotSurvey:
     held: tuple[StoredSnapshot, ...] = ()
     copies: tuple[Copy, ...] = ()
     parity: tuple[HeldParity, ...] = ()
+    sketches: tuple[SketchHeader, ...] = ()
     pinned: dict[int, int] = field(default_factory=dict)  # rank -> step
 
     def read_pins(self) -> bool:
@@ -47,6 +50,7 @@ class SnapshotSurvey:
             if holding.pinned and holding.step != saving:
                 unpin(self.shm, self.ranks, holding.step)
         self.pinned, self.held, self.copies, self.parity = {}, tuple(found), copies(self.shm), held_parity(self.shm)
+        self.sketches = list_sketches(self.shm, {*self.ranks, *(copy.rank for copy in self.copies if copy.whole)})
         self.generation = generation
 
     def _sort(self, received: Sequence[tuple[Header, bytes]]) -> list[StoredSnapshot]:
@@ -63,4 +67,4 @@ class SnapshotSurvey:
 
     def clear(self) -> None:
         """Forget everything, because ranks are about to overwrite it."""
-        self.held, self.copies, self.parity = (), (), ()
+        self.held, self.copies, self.parity, self.sketches = (), (), (), ()

@@ -17,6 +17,7 @@ from workers.contract.agent_messages import Fetch, FetchStatus, Holder, OwnSourc
 from workers.contract.group_spec import GroupSpec
 from workers.state.fetcher import Fetcher, Wanted
 from workers.state.rebuild import ParitySource
+from workers.state.sketches import ReadSketch, fetch_sketch
 from workers.state.sources import MemorySource, PeerSource, Replica, Source
 from workers.system.background import in_thread
 
@@ -65,19 +66,25 @@ class StateFetch:
                 return await in_thread(work)
 
         try:
-            works = await in_thread(self._works, fetcher, restore, fetches)
-            self.status = FetchStatus(done=True, from_peers=any(await asyncio.gather(*map(do, works))))
+            from_peers = False
+            for is_newest in (True, False):  # memory may suffice only for one step
+                works = [partial(self._complete, fetcher, restore, fetch) for fetch in fetches if fetch.is_newest == is_newest]
+                from_peers |= any(await asyncio.gather(*map(do, works)))
+            self.status = FetchStatus(done=True, from_peers=from_peers)
         except Exception as error:
             fetcher.cancel()
             self.status = FetchStatus(problem=str(error) if isinstance(error, StateError | OSError) else f"{type(error).__name__}: {error}")
         self._changed()
 
-    def _works(self, fetcher: Fetcher, restore: RestoreOrder, fetches: Sequence[Fetch]) -> list[Callable[[], bool]]:
-        """Return a call for each snapshot. After a resize, those are the copies in this node's share of the old ranks."""
-        wanted = partial(wanted_by, self._shm, self._index, restore.step, restore.world_size or self._spec.world_size)
-        if restore.world_size is None:
-            return [partial(fetcher.slot, wanted(fetch)) for fetch in fetches]
-        return [partial(fetcher.copy, wanted(fetch, whole=bool(fetch.shared))) for fetch in fetches]
+    def _complete(self, fetcher: Fetcher, restore: RestoreOrder, fetch: Fetch) -> bool:
+        """Complete a snapshot, and return whether that needed a source. After a resize, it is a copy of an old rank's."""
+        step = restore.reached_step if fetch.is_newest else restore.step
+        if restore.world_size is not None:
+            return fetcher.copy(wanted_by(self._shm, self._index, step, restore.world_size, fetch, whole=bool(fetch.shared)))
+        needed = fetcher.slot(wanted_by(self._shm, self._index, step, self._spec.world_size, fetch), is_older=step < restore.reached_step)
+        if needed and restore.held_step is not None and not fetch.is_newest:
+            fetch_sketch(self._shm, ReadSketch(fetch.rank, step), [source.port for source in fetch.own if isinstance(source, Holder)])
+        return needed
 
 
 def wanted_by(shm: Path, index: int, step: int, world_size: int, fetch: Fetch, whole: bool = True) -> Wanted:

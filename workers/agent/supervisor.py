@@ -59,6 +59,7 @@ from workers.state.parity import Parity
 from workers.state.port import Port
 from workers.state.rebuild import serve_parity
 from workers.state.rounds import serve_rounds
+from workers.state.sketches import serve_sketches
 from workers.state.sources import MemorySource, serve
 from workers.state.stripes import serve_stripes
 from workers.system.background import in_thread
@@ -156,6 +157,7 @@ class Supervisor:
         serve(self.port, MemorySource(self.shm))
         serve_pieces(self.port, self.shm)
         serve_stripes(self.port, MemorySource(self.shm))
+        serve_sketches(self.port, self.shm)
         serve_parity(self.port, self.shm)
         serve_rounds(self.port, lambda: self.redundancy.rounds)
         self._tasks.append(asyncio.create_task(self.port.serve()))
@@ -315,6 +317,8 @@ class Supervisor:
             jumps=tuple(self.recorder.check.warnings),
             copies=self.survey.copies,
             parity=self.survey.parity,
+            sketches=self.survey.sketches,
+            verdict=self.ranks.verdict(),
             fetch=self.fetch.status,
             saving=self.shares.progress,
             fenced=self.fenced,

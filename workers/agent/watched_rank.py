@@ -11,12 +11,13 @@ from typing import Any
 from keepstep.launcher.process_tree import os_state
 from keepstep.protocol.node_files import NodeFiles, read_rank_json
 from keepstep.protocol.protection import FirstUpdate, ProtectionReport
-from keepstep.protocol.report import RankPhase
+from keepstep.protocol.report import RankPhase, Source
 from keepstep.protocol.status_page import StatusPage, StatusView
+from keepstep.protocol.verification import read_verdict
 from keepstep.rank.claim import NestedLauncher
 from keepstep.rank.errors import read_error
 from workers.agent.rank_reports import Window, find_updates, from_board, with_counted
-from workers.contract.agent_messages import LaunchOrder
+from workers.contract.agent_messages import LaunchOrder, MergedVerdict
 from workers.contract.messages import RankReport, RankState
 from workers.evidence.signs_of_life import Signs
 from workers.evidence.skipped_work import unrepeated_work
@@ -38,6 +39,7 @@ class WatchedRank:
     counted_page: StatusPage | None = None
     problem: str | None = None  # the first invalid value on its status page
     is_terminated: bool = False  # see ``StatusPage.mark_terminated``
+    verdict: MergedVerdict | None = None
 
     def read_board(self) -> None:
         """Update the report from the status page."""
@@ -60,6 +62,7 @@ class WatchedRank:
             self.board = None
             return
         self.is_terminated = board.is_terminated
+        self._read_verdict()
         counted = None if board.reports_steps else self._read_counted()
         updates = find_updates(board, counted)
         if board.step or board.restored_at:  # after a stage with reported steps, updates are not the job's steps
@@ -97,6 +100,13 @@ class WatchedRank:
         )
         if board.failed_at is not None:  # after a GPU error, the process may never exit
             self.report = replace(self.report, last_words=self.last_words.explaining(board.failed_at, self.report.step_at))
+
+    def _read_verdict(self) -> None:
+        """Call it after reading the status page, so that no step is reported before its verdict."""
+        if self.verdict is not None or self.order.restore.source is Source.NONE:
+            return
+        if verdict := read_verdict(self.shm, self.report.rank, self.report.generation):
+            self.verdict = MergedVerdict(verdict, self.report.rank, answered=1, compared=int(verdict.step is not None))
 
     def _read_counted(self) -> StatusView | None:
         """Return the steps that were counted in this generation, if any."""

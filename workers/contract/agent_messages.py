@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from keepstep.protocol.report import ErrorReport, Identifier, Source
+from keepstep.protocol.verification import SketchHeader, StepVerdict
 from keepstep.reasons import EventReason
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import StoredSnapshot
@@ -102,6 +103,7 @@ class Fetch:
     rank: int
     own: tuple[OwnSource, ...]
     shared: tuple[Holder, ...]
+    is_newest: bool = False  # of ``RestoreOrder.newest_step``, instead of the restored step
 
 
 @dataclass(frozen=True)
@@ -148,6 +150,16 @@ class Link:
 
 
 @dataclass(frozen=True)
+class MergedVerdict:
+    """What several ranks say about a resume. ``rank`` gave the worst verdict; ``answered`` and ``compared`` count ranks."""
+
+    worst: StepVerdict
+    rank: int
+    answered: int
+    compared: int
+
+
+@dataclass(frozen=True)
 class AgentStatus:
     """The state of a node. ``version`` grows with each change within an incarnation."""
 
@@ -175,6 +187,8 @@ class AgentStatus:
     jumps: tuple[tuple[int, str], ...] = ()  # resumes at which a curve jumped, as (the generation before, message), oldest first
     copies: tuple[Copy, ...] = ()  # reported as long as ``holdings``
     parity: tuple[HeldParity, ...] = ()  # the same
+    sketches: tuple[SketchHeader, ...] = ()  # the same
+    verdict: MergedVerdict | None = None
     fetch: FetchStatus | None = None  # None unless the ranks wait for their state
     saving: SaveProgress | None = None  # this node's share of a checkpoint
     problem_kind: FailureClass = FailureClass.UNKNOWN  # who is to blame for ``problem``, as far as one node can tell
@@ -212,6 +226,12 @@ class RestoreOrder:
     world_size: int | None = None  # if another number of ranks saved it
     pending: bool = False
     newest_step: int | None = None  # see ``RestoreFrom``
+    held_step: int | None = None  # agents pin its snapshots, which become a checkpoint if the resume differs
+
+    @property
+    def reached_step(self) -> int:
+        """The step of the newest state. Only later steps are lost."""
+        return self.newest_step or self.step
 
 
 @dataclass(frozen=True)

@@ -199,5 +199,6 @@ class Shell:
             nodes=node_report(group) if self.term else None,
             timesheet=timesheet(group, now) if self.term else None,
             run_ended=seen.run_ended,
+            resumes=group.verification.resumes,
             protection=group.protection if self.term else None,
         )

@@ -133,12 +133,22 @@ def _book_steps(group: Group, books: Books, now: float) -> Books:
     step, at = min(running) if running else max(((step, at) for step, at, _ in stepped), default=(0, now))
     if step <= books.step:
         return books
-    repeated = (min(step, books.best_step) - books.step) / (step - books.step)
-    shares = {bucket: share * (1 - repeated) for bucket, share in _step_shares(group.ranks, books.times).items()}
+    verified_until = max(books.step, min(step, _last_verification_step(group, books)))
+    verifying = (verified_until - books.step) / (step - books.step)
+    repeated = max(0, min(step, books.best_step) - verified_until) / (step - books.step)
+    shares = {bucket: share * (1 - repeated - verifying) for bucket, share in _step_shares(group.ranks, books.times).items()}
     # Without run.restore, steps count from 1 again even if the script has loaded its own checkpoint.
     again = Bucket.REPEATED_STEPS if _follows_count(group, books) or any(r.restored is not None for r in group.ranks) else Bucket.UNMEASURED
-    books = _settle(books, at, now, shares | {again: repeated})
+    books = _settle(books, at, now, shares | {again: repeated, Bucket.VERIFICATION: verifying})
     return _reach(replace(books, times=books.times | {r.rank: r.times for r in group.ranks if r.times}), step)
+
+
+def _last_verification_step(group: Group, books: Books) -> int:
+    """Return the last step to book as verification, or 0.
+
+    Every start pays for a slow first step, so that stays in its bucket. The step after the repeated ones is booked in its place."""
+    newest = group.restore.newest_step if group.restore and books.generation == group.generation else None
+    return 0 if newest is None else newest + 1
 
 
 def _book_later_stage(group: Group, books: Books, later: LaterStage, now: float) -> Books:
@@ -213,4 +223,6 @@ def _pending(group: Group, books: Books) -> Bucket:
         return Bucket.UNMEASURED
     again = Bucket.REPEATED_STEPS if group.reports_steps or _follows_count(group, books) else Bucket.UNMEASURED
     stepping = again if books.step < books.best_step else Bucket.PRODUCTIVE
+    if books.step < _last_verification_step(group, books):
+        stepping = Bucket.VERIFICATION
     return next((PHASES[r.phase] for r in ranks if r.phase in PHASES), stepping)

@@ -34,6 +34,7 @@ from workers.policy.checkpoint_actions import (
 from workers.policy.checkpoint_retention import to_prune
 from workers.policy.checkpoint_schedule import common_pin, pause, step_to_ask
 from workers.policy.group import KEPT_RECORDS, Group, Observation, Stage
+from workers.policy.repeating import is_only_held
 
 COMMITS_IN = frozenset({Stage.TRAINING, Stage.FINISHING, Stage.ENDING, Stage.SAVING})
 LAST_TRIES = 3  # for the final checkpoint, because the write itself may be what kills an agent
@@ -58,10 +59,14 @@ def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Acti
     leaves_soon = group.move is not None and not group.move.save
     if group.stage is not Stage.TRAINING or leaves_soon or not group.stepping or busy(seen) or len(statuses) < len(group.spec.nodes):
         return group, ()
+    if is_only_held(group, seen):
+        return group, ()
     step, stale = common_pin(statuses, group.spec.world_size)
     if (trial := _next_trial(group, step)) is not None:
         return group, (trial,)
     attempted = {(c.generation, c.step) for c in group.checkpoints} | {group.checkpointing.failed}
+    if step is not None and step == group.step_to_keep and (group.generation, step) not in attempted:
+        return group, (SaveCheckpoint(group.generation, step),)
     waits = now < group.checkpointing.retry_at or seen.storage_hangs
     pins = stale if step is None else {step}
     done = {s for s in pins if (group.generation, s) in attempted or s <= (group.checkpoint_step or 0) or (s == step and waits)}

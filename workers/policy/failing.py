@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
-from workers.contract.messages import FailureClass, FollowUp, Outcome
+from workers.contract.messages import FailureClass, FollowUp, Outcome, RankReport
 from workers.policy.actions import StopRanks
 from workers.policy.budget import FINAL_REASONS, charge
 from workers.policy.causes import Cause
@@ -106,8 +106,10 @@ def _meanwhile(group: Group) -> str:
 
 def fail(group: Group, now: float, verdict: Verdict) -> Decision:
     """Record an incident, then restart the ranks, or end the job if its budget is spent."""
-    group, stop_reason = charge(group, now, verdict)
     blamed = group.report_of(verdict.rank)
+    if verdict.kind is FailureClass.USER and not verdict.drill and blamed and _was_repeating(group, blamed):
+        return abandon_repeat(group, now, verdict.evidence)
+    group, stop_reason = charge(group, now, verdict)
     incident = new_incident(group, verdict, blamed.node_id if blamed else verdict.node, now)
     if stop_reason:
         incident = replace(incident, action=FollowUp.STOP, action_reason=stop_reason[1])
@@ -122,6 +124,19 @@ def fail(group: Group, now: float, verdict: Verdict) -> Decision:
         group = replace(group, roll_back=min(poisoned))
     group = replace(group.go(Stage.STOPPING, now), recovery=Recovery(incident, now), training=False, stacks_asked_at=None)
     return Decision(group, (StopRanks(group.generation),), "Failure", now + REPEAT_S)
+
+
+def _was_repeating(group: Group, rank: RankReport) -> bool:
+    """Return whether a rank was in code that it would not have run without the verification. That code may not work twice."""
+    newest = group.restore.newest_step if group.restore else None
+    return newest is not None and ((rank.step or 0) < newest or (rank.step == newest and rank.unrepeated is not None))
+
+
+def abandon_repeat(group: Group, now: float, problem: str) -> Decision:
+    """Restart from the newest state. It costs no budget, because the job has not asked for the repetition."""
+    text = f"KeepStep could not repeat a step to verify the resume, so the ranks restart from the newest state: {problem}"
+    group = replace(group.say(now, EventReason.RESTORING, text).go(Stage.STOPPING, now), training=False, stacks_asked_at=None)
+    return Decision(group, (StopRanks(group.generation),), "RepeatAbandoned", now + REPEAT_S)
 
 
 def not_ready(group: Group, seen: Observation, now: float, verdict: Verdict) -> Decision:

@@ -15,7 +15,7 @@ from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RestoreOrder
 from workers.policy.actions import AllowRestore, FetchState, StopRanks
-from workers.policy.failing import LAUNCH_S, fail, launch_timeout
+from workers.policy.failing import LAUNCH_S, abandon_repeat, fail, launch_timeout
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn
 from workers.policy.incidents import amend
 
@@ -32,6 +32,8 @@ def await_state(group: Group, seen: Observation, now: float) -> Turn | None:
     if problem is None and now - group.since <= group.spec.timeouts.start_s:
         return Decision(group, (FetchState(group.generation),), "FetchingState", now + REPEAT_S)
     problem = problem or f"not done within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
+    if restore.newest_step is not None:
+        return abandon_repeat(group, now, problem)
     text = f"step {restore.step} cannot be restored from the nodes' memory, so the ranks restart from the next best state: {problem}"
     group = replace(group.say(now, EventReason.STATE_UNUSABLE, text).go(Stage.STOPPING, now), unfetched=(*group.unfetched, restore.step))
     return Decision(group, (StopRanks(group.generation),), "StateUnusable", now + REPEAT_S)

@@ -13,7 +13,7 @@ from workers.policy.actions import Action, Regroup, StopRanks
 from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.checkpointing import busy, next_check
 from workers.policy.group import AGENT_RETURN_S, Group, Observation, Stage, gone_agents, holders
-from workers.policy.locating import plan_repairs, without_storage
+from workers.policy.locating import is_in_all_slots, plan_repairs, without_storage
 
 FINAL_SAVE_S = 900.0  # KeepStep gives up sooner if storage accepts no data
 AFTER_WAITING = (Reason.NODE_LOST, Reason.PROCESSES_STUCK)  # the group has already waited for its nodes when it ends for these
@@ -30,6 +30,8 @@ def save_last(group: Group, seen: Observation, now: float) -> Next:
     newest = without_storage(group, seen, group.checkpointing.last_unusable) if seen.agents else None  # leaving nodes do not write
     is_stored = newest is not None and newest.step <= (group.checkpoint_step or 0)
     last: Next = _prepare(group, seen)
+    if last is None and newest is not None:
+        last = _write_kept(group, seen, newest)
     if last is None:
         last = _conclude(group, newest, absent) if newest is None or is_stored else _write(group, seen, newest, absent)
     if isinstance(last, tuple) and _is_overdue(group, seen, now):
@@ -60,6 +62,15 @@ def _prepare(group: Group, seen: Observation) -> tuple[Action, ...] | None:
     if any(a.status and a.status.lineup not in (None, group.spec.lineup_hash) for a in holders(group, seen)):
         return (Regroup(group.spec.lineup),)
     return None
+
+
+def _write_kept(group: Group, seen: Observation, newest: RestoreOrder) -> Next:
+    """Save the state from before a resume that differed, if the ranks have ended before that was done."""
+    step = group.step_to_keep
+    attempted = {(c.generation, c.step) for c in group.checkpoints} | {group.checkpointing.failed}
+    if step is None or step >= newest.step or (group.generation, step) in attempted or not is_in_all_slots(group, seen, step):
+        return None
+    return (SaveCheckpoint(group.generation, step),)
 
 
 def _write(group: Group, seen: Observation, newest: RestoreOrder, absent: dict[int, str]) -> Next:

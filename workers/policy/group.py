@@ -24,6 +24,7 @@ from workers.contract.messages import (
     NodePlace,
     Outcome,
     RankReport,
+    ResumeResult,
     RunEnded,
     Vacate,
 )
@@ -175,6 +176,21 @@ class Books:
 
 
 @dataclass(frozen=True)
+class VerificationState:
+    """See ``workers.policy.verification`` and ``workers.policy.repeating``."""
+
+    resumes: tuple[ResumeResult, ...] = ()
+    obstacle: str = ""  # why the newest resume repeats no step on purpose
+    differing_step: int | None = None  # the held step, after a resume has differed
+    interrupted: tuple[int, int, str] | None = None  # (step, rank, place) of work that is skipped if that step is not repeated after all
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the newest resume waits for its verdict."""
+        return bool(self.resumes) and self.resumes[-1].verification is None
+
+
+@dataclass(frozen=True)
 class Group:
     """``generation``: the newest one launched; ``spec.first_generation - 1`` before the first."""
 
@@ -226,6 +242,7 @@ class Group:
     fence: int = 0  # highest fencing token of any server; lower ones are refused
     preparing: str = ""  # what a node of the lineup does before it can get ready
     protection: ProtectionState = field(default_factory=ProtectionState)
+    verification: VerificationState = field(default_factory=VerificationState)
 
     def go(self, stage: Stage, now: float) -> Group:
         return replace(self, stage=stage, since=now, away_since=None)
@@ -235,6 +252,15 @@ class Group:
 
     def with_protection(self, **changes: Any) -> Group:
         return replace(self, protection=replace(self.protection, **changes))
+
+    def with_verification(self, **changes: Any) -> Group:
+        return replace(self, verification=replace(self.verification, **changes))
+
+    @property
+    def step_to_keep(self) -> int | None:
+        """The step from before a resume that differed, until it has a checkpoint."""
+        step = self.verification.differing_step
+        return None if step is None or any(c.step == step and c.url not in self.damaged for c in self.checkpoints) else step
 
     @property
     def later_stage(self) -> LaterStage | None:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.protocol.report import Source
+from keepstep.protocol.verification import Verification
 from keepstep.reasons import EventReason
 from workers.contract.messages import FollowUp, Incident, RankReport
 from workers.contract.protection import LaterStage
@@ -45,7 +46,7 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
     knows_step = group.reports_steps or (group.counted_step and steps)  # the saved books may be a minute old
     if not steps and group.books.generation == group.generation:  # the coordinator was lost with all agents
         steps = [group.books.step]
-    restored = group.restore.step if group.restore is not None else 0
+    restored = group.restore.reached_step if group.restore is not None else 0
     return Incident(
         job_id=group.spec.job_id,
         attempt=group.spec.attempt,
@@ -69,12 +70,19 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
     )
 
 
-def resumed(incident: Incident, step: int | None, source: Source) -> Incident:
-    """Return the incident with the number of lost steps. ``step``: training continued from it; None if unknown."""
+def resumed(incident: Incident, step: int | None, source: Source, newest_step: int | None = None) -> Incident:
+    """Return the incident with the number of lost steps. ``step``: training continued from it; None if unknown.
+
+    ``newest_step``: the steps up to it are repeated on purpose."""
     if incident.action == FollowUp.RESTART_RANK:  # the failure that ended its generation has lost these steps
         return incident
-    lost = None if step is None or incident.last_step is None else max(0, incident.last_step - step)
-    return replace(incident, resumed_step=step, lost_steps=lost, restored_from=source)
+    incident = replace(incident, resumed_step=step, restored_from=source, lost_steps=None, verification_steps=0)
+    if step is None or incident.last_step is None:
+        return incident
+    if newest_step is None:
+        return replace(incident, lost_steps=max(0, incident.last_step - step))
+    last_step = max(incident.last_step, newest_step)  # the last reports may be older than the last snapshots
+    return replace(incident, last_step=last_step, lost_steps=last_step - newest_step, verification_steps=newest_step - step)
 
 
 def doubt(reasons: Iterable[str]) -> str:
@@ -83,10 +91,26 @@ def doubt(reasons: Iterable[str]) -> str:
     return f"the resume may be wrong: see {names}" if names else ""
 
 
-def lost_text(group: Group, steps: int) -> str:
+def lost_text(group: Group, steps: int, differs: bool = False) -> str:
     """Return what a restart cost that repeats ``steps``. If the job has warnings, it may have lost more than these."""
     count = f"{steps} step{'' if steps == 1 else 's'}"
-    return f"{count} repeated, but {doubt(group.doubts)}" if group.doubts else f"{count} lost"
+    doubts = (EventReason.RESUME_DIFFERS, *group.doubts) if differs else group.doubts
+    return f"{count} repeated, but {doubt(doubts)}" if doubts else f"{count} lost"
+
+
+def _describe_cost(group: Group, incident: Incident) -> str:
+    """Return the lost steps of a recovery, and what was compared."""
+    if incident.lost_steps is None:
+        return ""
+    resumes = group.verification.resumes
+    verification = resumes[-1].verification if resumes else None
+    if verification is Verification.DIFFERS:
+        return f", {lost_text(group, incident.lost_steps + incident.verification_steps, differs=True)}"
+    text = f", {lost_text(group, incident.lost_steps)}"
+    if not resumes or incident.restored_from is Source.NONE:
+        return text
+    on_purpose = f", {incident.verification_steps} repeated on purpose" if incident.verification_steps else ""
+    return f"{text}{on_purpose}; verification: {verification or 'none yet'}"
 
 
 def recovered(incident: Incident, at: float) -> Incident:
@@ -140,9 +164,7 @@ def now_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gro
         group = replace(group, started_at=started)
     group, incident = _close_all(group, ranks, now)
     if incident is not None:
-        lost = incident.lost_steps
-        steps = "" if lost is None else f", {lost_text(group, lost)}"
-        message = f"{incident.cause}: {_how_recovered(group, incident)}{steps}"
+        message = f"{incident.cause}: {_how_recovered(group, incident)}{_describe_cost(group, incident)}"
         group = group.say(now, EventReason.RECOVERED, message, incident.blamed_rank)
     full = len(group.spec.nodes) == group.spec.resources.nodes  # then all sizes get another chance
     elastic = group.roster.elastic or all(r.elastic for r in ranks)
@@ -178,6 +200,7 @@ def _close_all(group: Group, ranks: tuple[RankReport, ...], now: float) -> tuple
 
     for incident in group.incidents:
         if incident.recovered_at is None and incident.key != newest.key:
-            group = put(group, completed(recovered(resumed(incident, newest.resumed_step, newest.restored_from), newest.recovered_at)))
+            closed = resumed(incident, newest.resumed_step, newest.restored_from, group.restore.newest_step if group.restore else None)
+            group = put(group, completed(recovered(closed, newest.recovered_at)))
     newest = completed(newest)
     return replace(put(group, newest), recovery=None), newest

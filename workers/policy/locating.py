@@ -38,6 +38,25 @@ def without_storage(group: Group, seen: Observation, unusable: tuple[int, ...] =
     return None
 
 
+def older_states(group: Group, seen: Observation, newest: RestoreOrder) -> dict[int, RestoreOrder]:
+    """Return the older states that fit into the ranks' slots beside ``newest``, by step.
+
+    Each rank must have both in its slots, or nothing at all. Otherwise fetching one could overwrite the other."""
+    found, ours = _parts(group, seen), group.spec.world_size
+    occupied = {held.rank for agent in seen.agents if agent.status for held in agent.status.holdings}
+    if group.unfetched or found[newest.step, ours].whole != occupied:
+        return {}
+    return {
+        step: replace(newest, step=step, pending=newest.pending or parts.unverified)
+        for (step, world_size), parts in found.items()
+        if world_size == ours and step < newest.step and parts.whole == occupied and not _gone(group, parts, ours)
+    }
+
+
+def is_in_all_slots(group: Group, seen: Observation, step: int) -> bool:
+    return len(_parts(group, seen)[step, group.spec.world_size].whole) == group.spec.world_size
+
+
 def plan_fetches(group: Group, seen: Observation) -> dict[int, tuple[Fetch, ...]]:
     """Return the snapshots that each node needs, with their sources. Leaves out the nodes that are done."""
     restore, spec = group.restore, group.spec
@@ -45,12 +64,17 @@ def plan_fetches(group: Group, seen: Observation) -> dict[int, tuple[Fetch, ...]
         return {}
     nodes = [a.index for a in seen.agents if a.status and a.status.fetch and not a.status.fetch.done]
     world_size, per_node, lineup = restore.world_size or spec.world_size, spec.resources.processes_per_node, spec.lineup
-    fetch = _sources(group, seen, _parts(group, seen)[restore.step, world_size], world_size)
+    found = _parts(group, seen)
+    fetch = _sources(group, seen, found[restore.step, world_size], world_size)
     if restore.world_size is not None:
         every, shares = [fetch(rank) for rank in range(world_size)], _shares(group, seen, restore.step, world_size)
         return {node: tuple(every[r] if whole else replace(every[r], shared=()) for r, whole in shares[node].items()) for node in nodes}
     first = {node: position * per_node for position, node in enumerate(lineup)}
-    return {node: tuple(map(fetch, range(first[node], min(first[node] + per_node, world_size)))) for node in nodes}
+    plan = {node: tuple(map(fetch, range(first[node], min(first[node] + per_node, world_size)))) for node in nodes}
+    if restore.newest_step is None:
+        return plan
+    newest = _sources(group, seen, found[restore.newest_step, world_size], world_size)
+    return {node: (*(replace(newest(each.rank), is_newest=True) for each in older), *older) for node, older in plan.items()}
 
 
 def plan_repairs(group: Group, seen: Observation, step: int) -> tuple[Repair, ...]:

@@ -52,12 +52,14 @@ from workers.policy.lost_nodes import breaks
 from workers.policy.outputs import await_outputs
 from workers.policy.own_checkpoints import blame_checkpoint
 from workers.policy.protection import judge_protection, remember_protection
+from workers.policy.repeating import release_held
 from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
 from workers.policy.restoring import locate, stage
 from workers.policy.serving import needed, restart_after, tend_restarts
 from workers.policy.starting_over import remember_later_stage, remember_start
 from workers.policy.vacating import save_and_vacate, started_small, too_few_nodes
 from workers.policy.verdict import failed, judge, judge_metrics, judge_success, judge_unseen_files, only_secondary, secondary
+from workers.policy.verification import complete_incidents, judge_resume
 from workers.policy.watching import has_served, report_nonfinite, settled, training_since
 
 REAL_CAUSE_S = 0.3  # wait this long for the real cause while all failures are secondary
@@ -72,11 +74,13 @@ def decide_group(group: Group, seen: Observation, now: float) -> Decision:
     turn: Turn
     turn, tasks = take_results(keep_roster(_remember(group, seen, now), seen, now), seen, now)
     seen = replace(seen, tasks=seen.tasks.union(tasks))
+    turn = judge_resume(turn, seen, now)
     while isinstance(turn, Group):
         turn = _take_turn(turn, seen, now)
     group, restarts = tend_restarts(turn.group, now)
+    group = complete_incidents(judge_resume(group, seen, now, is_over=group.stage is Stage.ENDED))
     group, actions = tend(group, seen, now)
-    actions = (*turn.actions, *restarts, *tasks, *actions, *map(Release, group.roster.retired))
+    actions = (*turn.actions, *restarts, *tasks, *actions, *release_held(group, seen), *map(Release, group.roster.retired))
     return replace(turn, group=keep_books(group, now), actions=actions)
 
 
@@ -178,7 +182,7 @@ def _launch(group: Group, seen: Observation, now: float) -> Turn:
         return fail(group, now, problem)
     if now - group.since > LAUNCH_S + group.spec.timeouts.prepare_s * copying(seen):
         return fail(group, now, launch_timeout(now))
-    await_step = max(group.best_step or group.counted_step or 0, group.restore.step) + 1
+    await_step = max(group.best_step or group.counted_step or 0, group.restore.reached_step) + 1
     return Decision(group, (Launch(group.generation, group.restore, await_step),), "Launching", now + REPEAT_S)
 
 

@@ -19,7 +19,9 @@ from workers.policy.fetching import state_is_ready
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, all_stopped, holders
 from workers.policy.incidents import lost_text, put, resumed
 from workers.policy.locating import NONFINITE, newest_generation, report_gone, skip_damaged, skip_nonfinite, without_storage
+from workers.policy.repeating import plan_repeat
 from workers.policy.verdict import Verdict
+from workers.policy.verification import begin_resume, complete_incidents, judge_resume
 
 KEPT_SKIPPED = 20
 STORAGE_S = 60.0  # wait this long for storage that does not respond or cannot read a checkpoint
@@ -154,24 +156,30 @@ def stage(group: Group, seen: Observation, now: float) -> Turn:
 
 def _report_skipped(group: Group, now: float, restore: RestoreOrder) -> Group:
     """Record an event if a rank was interrupted in work after the restored step. It counts as done."""
-    cut = [r for r in group.ranks if r.generation == group.generation and r.unrepeated is not None and r.step == restore.step]
-    if not cut:
+    ranks = [r for r in group.ranks if r.generation == group.generation]
+    works = [*((r.step, r.rank, r.unrepeated) for r in ranks if r.unrepeated), group.verification.interrupted]
+    cut = next((work for work in works if work and work[0] == restore.reached_step), None)
+    group = group.with_verification(interrupted=cut if restore.newest_step else None)
+    if cut is None or restore.newest_step:
         return group
-    rank, where = cut[0], f"step {restore.step} ({cut[0].unrepeated})"
+    _, rank, place = cut
+    where = f"step {restore.step} ({place})"
     text = (
-        f"rank {rank.rank} was interrupted after step {restore.step}, probably in the work at {rank.unrepeated}. This work is not repeated,"
+        f"rank {rank} was interrupted after step {restore.step}, probably in the work at {place}. This work is not repeated,"
         " because it comes after run.step(). Make run.step() the last line of the loop,"
         " and move the work at the end of an epoch before it"
     )
-    return replace(group, skipped=(*group.skipped, where)[-KEPT_SKIPPED:]).say(now, EventReason.WORK_SKIPPED, text, rank.rank)
+    return replace(group, skipped=(*group.skipped, where)[-KEPT_SKIPPED:]).say(now, EventReason.WORK_SKIPPED, text, rank)
 
 
 def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOrder) -> Group:
+    group = complete_incidents(judge_resume(group, seen, now, is_over=True))
+    group, restore = plan_repeat(group, seen, restore, now)
     group = _report_skipped(report_gone(group, seen, now, restore), now, restore)
     recovery = group.recovery
     if recovery is not None:
         if recovery.incident.last_step is not None and group.counted_step is None:  # else the script reports no steps, and restores nothing
-            recovery = replace(recovery, incident=resumed(recovery.incident, restore.step, restore.source))
+            recovery = replace(recovery, incident=resumed(recovery.incident, restore.step, restore.source, restore.newest_step))
         group = put(group, recovery.incident)
     if (group.move is not None or group.unfetched) and (recovery is None or recovery.incident.cause == Cause.SICK_NODE):
         group = group.say(now, EventReason.RESTORING, _moved_text(group, restore))
@@ -187,14 +195,15 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
         nonfinite=(),
         roll_back=None,
     )
+    group = begin_resume(group, restore)
     return group if restore.pending else state_is_ready(group)
 
 
 def _moved_text(group: Group, restore: RestoreOrder) -> str:
     if group.best_step is None:
         return "the script starts again, and continues from whatever it saved itself"
-    lost = max(0, group.best_step - restore.step)
-    return f"training continues after step {restore.step}, from {restore.source}; {lost_text(group, lost)}"
+    lost = max(0, group.best_step - restore.reached_step)
+    return f"training continues after step {restore.reached_step}, from {restore.source}; {lost_text(group, lost)}"
 
 
 def _disturbed(group: Group, seen: Observation, now: float) -> Turn | None:

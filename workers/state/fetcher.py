@@ -69,8 +69,10 @@ class Fetcher:
             with file.lock:
                 pass
 
-    def slot(self, wanted: Wanted) -> bool:
-        """Complete the slot with the wanted step. If there is none, use the least valuable one."""
+    def slot(self, wanted: Wanted, is_older: bool = False) -> bool:
+        """Complete the slot with the wanted step. If there is none, use the least valuable one.
+
+        ``is_older``: another slot has the rank's newest state."""
         known = {slot: header for _, slot, _, header in headers(self._shm, [wanted.rank])}
         slots = {0: NOTHING, 1: NOTHING} | known
 
@@ -78,7 +80,7 @@ class Fetcher:
             header = slots[slot]
             return not wanted.is_in(header), header.complete, header.step < wanted.step, header.sequence
 
-        sequence = max((header.sequence for header in known.values() if header.sound), default=0) + 1
+        sequence = 0 if is_older else max((header.sequence for header in known.values() if header.sound), default=0) + 1
         return self._complete(slot_path(self._shm, wanted.rank, min(slots, key=worth)), wanted, sequence)
 
     def copy(self, wanted: Wanted) -> bool:

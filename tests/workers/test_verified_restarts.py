@@ -1,0 +1,261 @@
+"""A real coordinator, agents and ranks repeat a step after a kill, a lost node or a move, and never risk the newest state for it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from safetensors.numpy import load_file
+
+from keepstep.reasons import EventReason
+from keepstep.snapshot.format import rank_file
+from keepstep.snapshot.slots import headers
+from tests.workers.local_agents import led_spec
+from tests.workers.state.ports import flip
+from workers.agent.actor import Agent
+from workers.contract.messages import Grant, NodePlace
+from workers.contract.timesheet import Bucket
+from workers.policy.group import Group, Stage
+
+if TYPE_CHECKING:
+    from tests.workers import local_group
+
+pytestmark = pytest.mark.slow
+WAIT_S = 90.0
+LARGE = {"SIZE": "2500000"}  # it needs rounds and parity
+
+# Step n adds n to the weights. Ranks wait at the step in the file "until".
+SCRIPT = """
+import os, time
+import numpy as np
+import keepstep
+run = keepstep.start()
+weights = run.restore(state=np.zeros(int(os.environ.get("SIZE", 100)))).state
+rate = 0 if "FORGETS" in os.environ else run.steps
+while run.steps < int(os.environ.get("STEPS", 10**6)):
+    while run.steps >= int(open("until").read() or 0):
+        time.sleep(0.01)
+    if "ONCE" in os.environ:
+        os.mkdir(f"samples-{run.steps}")
+    rate += 1
+    run.step(state=(weights := weights + rate))
+"""
+
+
+class Job:
+    def __init__(self, local: local_group.Group, until: Path) -> None:
+        self.local, self._until = local, until
+
+    @property
+    def group(self) -> Group:
+        return self.local.coordinator.group
+
+    @property
+    def agents(self) -> list[Agent]:
+        return [self.local.actors[index].agent for index in self.group.spec.lineup if index in self.local.actors]
+
+    async def until(self, holds: Callable[[], Any]) -> None:
+        await self.local.until(holds, WAIT_S)
+
+    def allow(self, step: int) -> None:
+        self._until.write_text(str(step))
+
+    async def train(self, step: int) -> None:
+        """Return once ``step`` is safe and reported."""
+
+        def is_safe() -> bool:
+            nodes, found = len(self.group.spec.nodes), [a.redundancy.safe_steps() for a in self.agents if a.ranks.living]
+            return [safe.on_peers if nodes > 1 else safe.in_memory for safe in found] == [step] * nodes
+
+        self.allow(step)
+        await self.until(lambda: is_safe() and all(rank.step == step for rank in self.group.ranks))
+
+    async def restored(self, after: int) -> int | None:
+        await self.until(lambda: sum(r.generation > after and bool(r.restored_at) for r in self.group.ranks) == self.group.spec.world_size)
+        return self.group.ranks[0].restored
+
+    async def kill(self) -> int | None:
+        """Return the restored step. The new ranks wait before their first step."""
+        self.allow(0)
+        os.kill(self.agents[0].ranks.pids()[0], signal.SIGKILL)
+        return await self.restored(self.group.generation)
+
+    async def replace(self, position: int) -> int | None:
+        self.allow(0)
+        generation, index = self.group.generation, self.group.roster.next_index
+        await self.local.lose_nodes(self.group.spec.nodes[position])
+        await self.until(lambda: self.group.roster.lost)
+        await self.local.coordinator.grant(Grant((NodePlace(index, f"n{index}"),)), 1)
+        return await self.restored(generation)
+
+    def outcomes(self) -> list[tuple[Any, ...]]:
+        return [(i.resumed_step, i.lost_steps, i.verification_steps, i.verification) for i in self.group.incidents]
+
+    def events(self, reason: EventReason) -> str:
+        return "\n".join(event.message for event in self.group.events if event.reason == reason)
+
+    def saved_weights(self) -> dict[int, float]:
+        files = {c.step: load_file(f"{c.url}/{rank_file(0)}") for c in self.group.checkpoints}
+        return {step: array[0] for step, arrays in files.items() for array in arrays.values() if array.size == 100}
+
+
+Play = Callable[..., None]
+
+
+@pytest.fixture
+def play(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Play:
+    """Return a function that trains until the third snapshot, and then runs a story."""
+    from tests.workers.local_group import coordinated
+
+    async def main(story: Callable[[Job], Awaitable[None]], nodes: int = 1, script: str = SCRIPT, **changes: Any) -> None:
+        (until := tmp_path / "work" / "until").parent.mkdir()
+        until.touch()
+        async with coordinated(led_spec(tmp_path, nodes, **changes), monkeypatch, script) as local:
+            job = Job(local, until)
+            for count in (1, 2, 3):
+                await job.train(count * changes.get("snapshot_every_steps", 1))
+            await story(job)
+
+    return lambda *args, **changes: asyncio.run(main(*args, **changes))
+
+
+def test_only_the_first_recovery_repeats_a_step_and_no_checkpoint_is_missed(play: Play) -> None:
+    async def story(job: Job) -> None:
+        assert await job.kill() == 2
+        job.local.kill()
+        job.local.lead()
+        await job.until(lambda: job.group.ranks)
+        await job.train(5)
+        await job.until(lambda: job.group.checkpoints)
+        assert await job.kill() == 5
+        await job.train(6)
+        assert job.outcomes() == [(2, 0, 1, "exact"), (5, 0, 0, "unverified")]
+        assert "0 steps lost, 1 repeated on purpose; verification: exact" in job.events(EventReason.RECOVERED)
+        assert job.saved_weights() == {4: 10}
+        assert job.group.books.seconds[Bucket.VERIFICATION] > 0
+        assert Bucket.REPEATED_STEPS not in job.group.books.seconds
+
+    play(story, 2, every_steps=4)
+
+
+@pytest.mark.parametrize("steps", [1000, pytest.param(6, marks=pytest.mark.exhaustive)], ids=["trains on", "ends at once"])
+def test_a_resume_that_differs_saves_the_state_from_before(play: Play, steps: int) -> None:
+    async def story(job: Job) -> None:
+        assert await job.kill() == 2
+        job.allow(6)
+        await job.until(lambda: job.group.checkpoints and job.group.training and (steps > 6 or job.group.stage is Stage.ENDED))
+        assert job.outcomes() == [(2, 0, 1, "differs")]
+        assert job.saved_weights() == ({3: 6} if steps > 6 else {3: 6, 6: 13})
+        assert job.group.kept_step == 3
+        assert "lost" not in job.events(EventReason.RECOVERED)
+
+    play(story, env={"FORGETS": "1", "STEPS": str(steps)})
+
+
+@pytest.mark.exhaustive
+def test_steps_that_are_repeated_anyway_keep_the_restored_state(play: Play) -> None:
+    async def story(job: Job) -> None:
+        job.allow(7)
+        await job.until(lambda: job.group.best_step == 7)
+        assert await job.kill() == 6
+        await job.train(20)
+        await job.until(lambda: job.group.checkpoints)
+        assert (job.outcomes(), job.saved_weights()) == ([(6, 1, 0, "differs")], {6: 21})
+
+    play(story, env={"FORGETS": "1"}, snapshot_every_steps=2)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("env", [{}, LARGE], ids=["neighbor", "parity"])
+def test_the_newest_state_survives_a_lost_node_during_the_repeat(play: Play, env: dict[str, str]) -> None:
+    async def story(job: Job) -> None:
+        assert await job.kill() == 2
+        assert await job.replace(1) == 3
+        await job.train(4)
+        assert job.outcomes() == [(3, 0, 0, "unverified")] * 2
+        assert "had already tried" in job.events(EventReason.RESUME_UNVERIFIED)
+
+    play(story, 2, env=env)
+
+
+@pytest.mark.parametrize("env", [{}, pytest.param(LARGE, marks=pytest.mark.exhaustive)], ids=["neighbor", "parity"])
+def test_a_replacement_gets_both_steps_and_the_other_nodes_compare(play: Play, env: dict[str, str]) -> None:
+    async def story(job: Job) -> None:
+        assert await job.replace(1) == 2
+        assert {header.step: header.pinned for *_, header in headers(job.agents[1].shm, [1])} == {2: False, 3: True}
+        await job.train(4)
+        await job.train(5)
+        assert job.outcomes() == [(2, 0, 1, "exact")]
+        assert job.events(EventReason.RESUME_VERIFIED).endswith("(on 1 of 2 ranks)")
+
+    play(story, 2, env=env)
+
+
+def test_a_sketch_moves_with_the_only_node(play: Play) -> None:
+    async def story(job: Job) -> None:
+        job.allow(10**6)
+        await job.local.coordinator.grant(Grant((NodePlace(1, "n1"),), draining=frozenset({0})), 1)
+        await job.until(lambda: job.group.generation == 1 and job.group.training)
+        assert [(each.verification, each.verification_steps) for each in job.group.verification.resumes] == [("exact", 1)]
+        assert "0 steps lost" in job.events(EventReason.RESTORING)
+
+    play(story, script=SCRIPT + "    time.sleep(0.02)")
+
+
+def test_a_step_that_fails_when_repeated_costs_nothing(play: Play) -> None:
+    async def story(job: Job) -> None:
+        assert await job.kill() == 2
+        await job.train(4)
+        assert (job.outcomes(), len(job.group.failures)) == ([(3, 0, 0, "unverified")], 1)
+        assert "FileExistsError" in job.events(EventReason.RESTORING)
+
+    play(story, env={"ONCE": "1"})
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("damaged", "restored"), [(2, 3), (3, 2)])
+def test_a_damaged_snapshot_does_not_cost_the_other_one(play: Play, damaged: int, restored: int) -> None:
+    async def story(job: Job) -> None:
+        flip(next(path for *_, path, header in headers(job.agents[0].shm, [0]) if header.step == damaged), 10**7)
+        assert await job.kill() == restored
+        await job.train(4)
+        assert job.outcomes()[0][:3] == (restored, 3 - restored, 0)
+
+    play(story, env=LARGE)
+
+
+@pytest.mark.exhaustive
+def test_a_stop_during_the_repeat_saves_the_newest_state(play: Play) -> None:
+    async def story(job: Job) -> None:
+        assert await job.kill() == 2
+        await job.local.coordinator.end(0.0, True, 1)
+        await job.until(lambda: job.group.stage is Stage.ENDED)
+        assert job.saved_weights() == {3: 6}
+
+    play(story)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("ending", "restored"), [("", 2), ("keepstep.start()", 3)], ids=["open stage", "ended stage"])
+def test_the_next_stage_builds_on_the_newest_state(play: Play, tmp_path: Path, ending: str, restored: int) -> None:
+    second = f"""{ending}
+open("trained", "w").close()
+while run.job_steps >= int(open("until").read() or 0):
+    time.sleep(0.01)
+head = run.restore(head=np.zeros(3)).head
+run.step(head=head + 1)
+"""
+
+    async def story(job: Job) -> None:
+        await job.until((tmp_path / "work" / "trained").exists)
+        assert await job.kill() == restored
+        job.allow(4)
+        await job.until(lambda: job.group.stage is Stage.ENDED)
+        assert job.saved_weights()[4] == 6
+
+    play(story, script=SCRIPT + second, env={"STEPS": "3"})

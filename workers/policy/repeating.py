@@ -1,0 +1,73 @@
+"""PURE: resumes from an older snapshot on purpose, and holds the state from before the restart until the resume has a verdict.
+
+    agents pin the held step -> verdict -> it differs: the step becomes a checkpoint, which unpins it
+                                        -> otherwise: Unpin
+
+Rounds, parity and copies treat the newest step as the restored one, and ranks take no snapshot up to it. So it survives another failure.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.protocol.report import Source
+from keepstep.protocol.verification import SketchHeader
+from keepstep.reasons import EventReason
+from workers.contract.agent_messages import RestoreOrder
+from workers.policy.checkpoint_actions import Unpin
+from workers.policy.group import Group, Observation, holders
+from workers.policy.locating import is_in_all_slots, older_states
+from workers.policy.verification import MAX_REPEAT_SECONDS, find_exemption, is_proven, repeat_base
+
+NO_BASE = f"The nodes held no older snapshot with a sketch from which the newest one is a step or {MAX_REPEAT_SECONDS:.0f} s away"
+INTERRUPTED = "The last restart had already tried to repeat a step, so this one took the newest state"
+STILL_HELD = "The nodes still hold the state from before a resume that differed"
+
+
+def plan_repeat(group: Group, seen: Observation, newest: RestoreOrder, now: float) -> tuple[Group, RestoreOrder]:
+    """Return what to restore and to hold in memory, given the ``newest`` state."""
+    group = group.with_verification(obstacle="")
+    uses_slots = newest.source in (Source.MEMORY, Source.PEER) and newest.world_size is None
+    if (unsaved := group.step_to_keep) is not None:
+        if uses_slots and (unsaved == newest.step or (unsaved < newest.step and is_in_all_slots(group, seen, unsaved))):
+            return group.with_verification(obstacle=STILL_HELD), replace(newest, held_step=unsaved)
+        text = f"step {unsaved}, the state from before the resume that differed, left the nodes' memory before it could be saved"
+        group = group.say(now, EventReason.CHECKPOINT_FAILED, text)
+        group = replace(group, kept_step=None) if group.kept_step == unsaved else group
+    group = group.with_verification(differing_step=None)
+    if not uses_slots or find_exemption(group, newest):
+        return group, newest
+    headers = _list_sketches(group, seen)
+    if any(header.base_step == newest.step for header in headers):
+        return group, replace(newest, held_step=newest.step)
+    if is_proven(headers) or group.roll_back is not None:
+        return group, newest
+    if group.restore is not None and group.restore.newest_step == newest.step:
+        return group.with_verification(obstacle=INTERRUPTED), newest
+    older = older_states(group, seen, newest) if headers else {}
+    base = repeat_base(newest.step, [header for header in headers if header.base_step in older])
+    if base is None:
+        return group.with_verification(obstacle=NO_BASE), newest
+    return group, replace(older[base], newest_step=newest.step, held_step=newest.step)
+
+
+def _list_sketches(group: Group, seen: Observation) -> list[SketchHeader]:
+    headers = (header for agent in holders(group, seen) if agent.status for header in agent.status.sketches)
+    return [header for header in headers if header.world_size == group.spec.world_size]
+
+
+def is_only_held(group: Group, seen: Observation) -> bool:
+    """Return whether a rank has pinned the held step, and that is not meant for a checkpoint."""
+    held = group.restore.held_step if group.restore else None
+    if held is None or held == group.verification.differing_step:
+        return False
+    return any(held in agent.status.pinned.values() for agent in seen.agents if agent.status)
+
+
+def release_held(group: Group, seen: Observation) -> tuple[Unpin, ...]:
+    """Let the ranks overwrite the held step once the resume has a verdict that does not need it."""
+    if group.verification.is_pending or not is_only_held(group, seen):
+        return ()
+    assert group.restore is not None
+    assert group.restore.held_step is not None
+    return (Unpin((group.restore.held_step,)),)
