@@ -51,6 +51,7 @@ class Batches:
         self._before_feed = 0  # batches of all epochs that precede the feed's first one
         self._read_by_thread = False  # before run.restore
         self._counts_steps = False
+        self.is_endless = False  # the script reads it through ``forever``
         self._whole = False  # TensorFlow takes this rank's part of each batch
         self._order: tuple[int, Any] | None = None
         if not 0 <= self.rank < self.world_size:
@@ -121,8 +122,16 @@ class Batches:
 
     def forever(self) -> Iterator[Any]:
         """Yield batches without end, starting at the current position."""
-        while True:
-            yield from self
+        return self.repeat_epochs(self)
+
+    def repeat_epochs(self, epoch: Iterable[Any]) -> Iterator[Any]:
+        """Iterate over this object or its loader again and again."""
+        self.is_endless = True
+        try:
+            while True:
+                yield from epoch
+        finally:
+            self.is_endless = False
 
     def loader(self, dataset: Any, **options: Any) -> Loader:
         """Return a torch DataLoader that follows this object's order and position: ``for x, y in data.loader(dataset, num_workers=2):``.

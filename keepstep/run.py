@@ -16,7 +16,7 @@ import sys
 import time
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from types import FrameType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any, NoReturn
 
 from keepstep.compat import call_after_fork
@@ -34,15 +34,11 @@ from keepstep.rank.protection import COUNTING, step_down
 from keepstep.rank.rivals import mark_rival
 from keepstep.rank.roles import serves
 from keepstep.rank.session import Session
-from keepstep.rank.step_calls import note_calls, repeated_loop
+from keepstep.rank.user_code import adopt_calling_package
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import StateError
 
 _RESERVED = ("step", "source")
-RESTARTED_LOOP = (
-    "Training resumed after step {step}, but the loop at {loop} always runs its full number of iterations. The job will train longer than"
-    " you asked. Use `while run.steps < N:`, or start the range at `run.steps`"
-)
 
 
 class Run:
@@ -76,7 +72,7 @@ class Run:
     def should_stop(self) -> bool:
         """True if the job is being stopped: leave the training loop. All ranks see it after the same step."""
         stop, stage = self._session.stop, self._session.stage
-        return stop.requested and not stage.window_steps and not stage.epoch_ends.delays_stop() and stop.is_due(stage.job_steps)
+        return not stage.epoch_ends.delays_stop() and stop.requested and not stage.window_steps and stop.is_due(stage.job_steps)
 
     @property
     def force_fp32(self) -> bool:
@@ -93,6 +89,7 @@ class Run:
 
         Returns an object with ``step`` (0 if nothing was restored), ``source`` and one attribute per part. Raises StateError.
         """
+        adopt_calling_package()
         session = self._session
         if session.stage.restored and not self.steps and not parts.keys() & session.stage.parts.keys():
             raise StateError("restore: called twice before the first step. Pass all parts in one call")
@@ -134,10 +131,8 @@ class Run:
             session.agreement.agree_on_stop(stage.job_steps, self._step_seconds + snapshots.interval.backlog_s)
         if reporter.board:
             snapshots.verifier.step_finished(values, self._step_seconds)
-            publishes = values or not stage.calls_noted  # the first step marks where the history continues
+            publishes = values or is_first  # the first step marks where the history continues
             reporter.step_finished(stage.job_steps, self._with_stage(values) if publishes else None)
-            if not stage.calls_noted:
-                self._note_calls(sys._getframe(1))
         snapshots.take_if_due()
         if stage.watch:
             stage.watch.look_if_due(stage.steps, stage.parts, None)
@@ -158,15 +153,6 @@ class Run:
         number = self._session.stages.number
         return metrics if number == 1 else {"stage": number} | metrics
 
-    def _note_calls(self, caller: FrameType) -> None:
-        """Record where the script calls ``step``, and warn if that loop starts over after a restart."""
-        session = self._session
-        assert session.environment.shm is not None
-        session.stage.calls_noted = True
-        calls = note_calls(session.environment.shm, self.rank, caller)
-        if self.steps > 1 and self.rank == 0 and (loop := repeated_loop(calls, session.stages.caller.loops)) is not None:
-            session.warn(EventReason.LOOP_STARTS_OVER, loop, RESTARTED_LOOP.format(loop=loop, step=self.steps - 1))
-
 
 def start(framework: str | None = None, strategy: str | None = None) -> Run:
     """Join the job's process group, or run alone if there is no job. Call it before creating the model.
@@ -177,6 +163,7 @@ def start(framework: str | None = None, strategy: str | None = None) -> Run:
     Raises BadEnvironment, RuntimeError, and NestedLauncher if another process has started as this rank.
     """
     global started_by_script
+    adopt_calling_package()
     started_by_script = _start(framework, strategy, may_seed=True)
     started_by_script._session.is_unasked = False
     started_by_script._session.expect_plain_loop()

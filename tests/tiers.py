@@ -23,6 +23,18 @@ JOURNALS = Path("build/test-all")
 NEED_ALL_CORES = ("tests/cluster", "tests/api/server/test_overload.py", "tests/keepstep/frameworks/test_bottlenecks.py")
 # One worker more than the two cores that must do, because many tests mostly wait.
 IN_PARALLEL = ("-n", "3", "--dist", "worksteal", *(f"--ignore={path}" for path in NEED_ALL_CORES))
+RESUME_TESTS = (
+    "tests/keepstep/frameworks/test_changing_parts.py",
+    "tests/keepstep/frameworks/test_exact_resume.py",
+    "tests/keepstep/frameworks/test_jax.py",
+    "tests/keepstep/frameworks/test_lightning.py",
+    "tests/keepstep/frameworks/test_seeking.py",
+    "tests/keepstep/frameworks/test_tensorflow.py",
+    "tests/keepstep/frameworks/test_trainers.py",
+    "tests/keepstep/frameworks/test_training_parts.py",
+    "tests/keepstep/snapshot/test_elastic.py",
+    "tests/keepstep/stages/test_stages.py",
+)
 
 QUICK = "not (slow or exhaustive or promise)"
 SLOW = "promise or (slow and not exhaustive)"
@@ -52,6 +64,7 @@ TIERS = {
     ),
     "exhaustive": (
         Suite("parallel", EXHAUSTIVE, IN_PARALLEL),
+        Suite("disguised", "", RESUME_TESTS, options=["--disguised"]),
         Suite("cuda-stand-in", "", ["tests/accelerators/cuda"], "-cuda"),
         Suite("newest-stacks", "not promise", ["tests/stacks"], "-newest"),
         Suite("oldest-stacks", "", ["tests/stacks"], "-oldest"),

@@ -112,9 +112,6 @@ class NodeFiles:
     def metrics(self, generation: int | str) -> Path:
         return self.shm / f"metrics-{generation}"
 
-    def step_calls(self, rank: int) -> Path:
-        return self.shm / f"calls-{rank}.json"
-
     def collective_answer(self, rank: int) -> Path:
         return self.shm / f"collective-{rank}.json"
 

@@ -1,103 +1,159 @@
-"""Analyzes a script's loops: is there work after ``run.step()``, does a restart repeat the whole loop, which loops make stages? PURE."""
+"""Reads a script's loops: which make stages, is there work after ``run.step()``, and does a restart repeat the whole loop?
+
+A name counts by the object that it holds, never by its spelling.
+"""
 
 from __future__ import annotations
 
 import ast
-from collections.abc import Collection, Iterator, Sequence
+import inspect
+import os
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
-from typing import NamedTuple
+from pathlib import Path
+from typing import Any, NamedTuple
 
-Lines = tuple[int, int]  # first and last line
-NEGLIGIBLE_CALLS = frozenset({
-    "print", "len", "int", "float", "str", "round", "min", "max", "sum", "abs", "range", "next", "format", "item", "append", "flush",
-    "update", "debug", "info", "warning", "error", "log", "set_postfix", "set_description", "time", "perf_counter", "monotonic", "sleep",
-})  # fmt: skip  # calls that may be lost in a failure
-POSITION_NAMES = frozenset({"steps", "step", "epoch"})  # attributes of run, data and the result of restore
-_parse = lru_cache(maxsize=8)(ast.parse)  # a restart asks twice
+from keepstep.frameworks.arrays import is_a
+from keepstep.rank.user_code import Call
 
-
-def work_after(source: str, line: int) -> tuple[list[Lines], bool]:
-    """Return (work that runs after the statement at ``line``, whether that statement is inside a loop of its function).
-
-    Loop conditions do not count, nor does anything after the outermost loop, because a restart still runs it.
-    """
-    inside = _path_in_function(source, line)
-    loops = [i for i, node in enumerate(inside) if isinstance(node, ast.For | ast.AsyncFor | ast.While)]
-    outermost = loops[0] if loops else 0
-    after = (s for i in range(len(inside) - 1, outermost, -1) for s in _siblings_after(inside[i - 1], inside[i]))
-    return [(s.lineno, s.end_lineno or s.lineno) for s in after if s.lineno > line and _does_work(s)], bool(loops)
+_RUN = "keepstep.run.Run"
+_parse = lru_cache(maxsize=8)(ast.parse)
 
 
-def surroundings(source: str, line: int) -> tuple[int, dict[int, list[str]]]:
-    """Return (a line that stands for the statement at ``line``, the variables of each loop around it by the loop's line).
-
-    The branches of an ``if`` with ``else``, or of a ``try``, share one line, because a restart may take the other branch.
-    """
-    inside = _path_in_function(source, line)
-    choices = (
-        node.lineno for node in inside if (isinstance(node, ast.If) and node.orelse) or (isinstance(node, ast.Try) and node.handlers)
-    )
-    loops = [node for node in inside if isinstance(node, ast.For) and not _uses_position(node.iter, set())]
-    return next(choices, line), {loop.lineno: [node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)] for loop in loops}
+class StageLoop(NamedTuple):
+    line: int
+    variables: list[str]
+    attributes: set[str]  # in the expression that it runs over
 
 
-class Epochs(NamedTuple):
-    """A loop over batches inside one over epochs, with work after the inner one. ``*_call`` are indices of calls."""
+class Surroundings(NamedTuple):
+    """``line`` stands for a call. The branches of an ``if`` with ``else``, or of a ``try``, share one: a restart may take the other."""
 
-    loop_call: int
-    loop: range  # lines of the inner loop
-    counter: str  # the variable of the inner loop if that runs over a range, else ""
-    work_call: int
-    work: range  # lines
+    source: str | None
+    line: int
+    loops: list[StageLoop]
 
 
-def find_epochs(calls: Sequence[tuple[str, int, Collection[int]]], even_without_work: bool = False) -> Epochs | None:
-    """``calls`` lead to ``run.step``, innermost first: (source, line, lines of loops over stages). Return None for any other shape.
+def read_surroundings(call: Call) -> Surroundings:
+    """Describe the place of a call that begins a stage. A loop that counts from ``run.steps`` makes no stages."""
+    source, path = _read(call)
+    choices = (node.lineno for node in path if (isinstance(node, ast.If) and node.orelse) or (isinstance(node, ast.Try) and node.handlers))
+    loops = []
+    for loop in path:
+        if isinstance(loop, ast.For) and not reads_steps(loop.iter, call.variables):
+            names = [node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)]
+            loops.append(StageLoop(loop.lineno, names, {node.attr for node in _attributes(loop.iter)}))
+    return Surroundings(source, next(choices, call.line), loops)
 
-    ``even_without_work``: also return a ``for`` over epochs that has none. Its ``work`` is empty."""
-    inner: tuple[int, range, str] | None = None
-    work: list[tuple[int, range]] = []
-    for number, (source, line, over_stages) in enumerate(calls):
-        path = _path_in_function(source, line)
+
+def reads_steps(code: ast.AST, variables: Mapping[str, Any]) -> bool:
+    """Return whether the code may read ``Run.steps``."""
+    owners = (_resolve(node.value, variables) for node in _attributes(code) if node.attr == "steps")
+    return any(owner is None or is_a(owner, _RUN) for owner in owners)
+
+
+class StepLoop(NamedTuple):
+    """A loop around ``run.step``. Places look like "train.py:21"."""
+
+    place: str
+    is_for: bool
+    is_fixed: bool  # it runs over a range, and nothing that is restored can shorten it
+    work: str | None  # the first place after the step or the inner loop that changes a part, or has ``run.phase``
+
+
+def find_step_loops(calls: Sequence[Call], parts: Collection[Any], over_stages: Collection[tuple[str, int]]) -> list[StepLoop]:
+    """Return the loops of this stage around ``calls``, innermost first. ``over_stages`` has the (file, line) of those outside."""
+    loops: list[StepLoop] = []
+    work: list[str] = []
+    for call in calls:
+        source, path = _read(call)
+        name = os.path.basename(call.file)
         for parent, child in zip(path[-2::-1], path[:0:-1], strict=True):
-            if inner is not None:
-                work += [(number, _lines(after)) for after in _siblings_after(parent, child) if _changes_anything(after)]
+            later = (node for statement in _siblings_after(parent, child) for node in ast.walk(statement) if isinstance(node, ast.stmt))
+            work += [f"{name}:{node.lineno}" for node in later if _is_work(node, call.variables, parts)]
             if isinstance(parent, ast.For | ast.While):
-                if parent.lineno in over_stages:
-                    return None
-                if inner is not None:
-                    lines = [found for call, found in work if call == work[-1][0]]
-                    if work:
-                        return Epochs(*inner, work[-1][0], range(lines[0].start, lines[-1].stop))
-                    is_counted = even_without_work and isinstance(parent, ast.For)
-                    return Epochs(*inner, inner[0], range(inner[1].start, inner[1].start)) if is_counted else None
-                counts = isinstance(parent, ast.For) and _name(parent.iter) == "range"
-                inner = number, _lines(parent), getattr(getattr(parent, "target", None), "id", "") if counts else ""
-    return None
+                if (call.file, parent.lineno) in over_stages:
+                    return loops
+                is_fixed = isinstance(parent, ast.For) and _is_fixed(parent, _parse(source or ""), call.variables, parts)
+                loops.append(StepLoop(f"{name}:{parent.lineno}", isinstance(parent, ast.For), is_fixed, next(iter(work), None)))
+                work = []
+    return loops
 
 
-def _lines(statement: ast.stmt) -> range:
-    return range(statement.lineno, (statement.end_lineno or statement.lineno) + 1)
+def _is_work(statement: ast.stmt, variables: Mapping[str, Any], parts: Collection[Any]) -> bool:
+    match statement:
+        case ast.With(items=[ast.withitem(context_expr=ast.Call(func=ast.Attribute(value=owner, attr="phase"))), *_]):
+            return is_a(_resolve(owner, variables), _RUN)
+        case ast.Expr(value=ast.Call(func=ast.Attribute(value=owner))):
+            part = _resolve(owner, variables)
+            if is_a(part, "torch.nn.Module", "torch.optim.Optimizer", "keras.Model"):  # as in model.train(), which does no harm
+                return False
+        case ast.AugAssign(target=ast.Attribute(value=owner) | ast.Subscript(value=owner) | owner):
+            part = _resolve(owner, variables)
+        case _:
+            return False
+    return _is_among(part, parts)
 
 
-def _changes_anything(statement: ast.stmt) -> bool:
-    return _does_work(statement) or any(isinstance(node, ast.AugAssign) for node in ast.walk(statement))
+def _is_fixed(loop: ast.For, module: ast.AST, variables: Mapping[str, Any], parts: Collection[Any]) -> bool:
+    ranges = [node.args for node in ast.walk(loop.iter) if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "range"]
+    if not ranges or any(len(limits) > 1 and not isinstance(limits[0], ast.Constant) for limits in ranges):
+        return False
+    # A caller may have computed a number from the restored step.
+    derived = {node.arg for node in ast.walk(module) if isinstance(node, ast.arg) and isinstance(variables.get(node.arg), int)}
+
+    def may_be_restored(node: ast.AST) -> bool:
+        match node:
+            case ast.Attribute(attr="should_stop") | ast.Call(func=ast.Name(id="len")):
+                return False
+            case ast.Name(id=name) | ast.Attribute(attr=name):
+                value = _resolve(node, variables)
+                if name in derived or is_a(value, _RUN) or _is_among(value, parts):
+                    return True
+        return any(map(may_be_restored, ast.iter_child_nodes(node)))
+
+    assignments = [node for node in ast.walk(module) if isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign)]
+    for assignment in sorted(assignments, key=lambda node: node.lineno):
+        if assignment.value and (reads_steps(assignment.value, variables) or may_be_restored(assignment.value)):
+            stored = (node for node in ast.walk(assignment) if isinstance(getattr(node, "ctx", None), ast.Store))
+            derived.update(getattr(node, "id", getattr(node, "attr", "")) for node in stored)
+    conditions = [node.test for node in ast.walk(loop) if isinstance(node, ast.While) or (isinstance(node, ast.If) and _jumps(node))]
+    return not any(reads_steps(code, variables) or may_be_restored(code) for code in (loop.iter, *conditions))
 
 
-def _path_in_function(source: str, line: int) -> list[ast.AST]:
-    path = _path(_parse(source), line)
-    function = max((i for i, node in enumerate(path) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda)), default=0)
-    return path[function:]
+def _jumps(branch: ast.If) -> bool:
+    return any(isinstance(node, ast.Break | ast.Continue | ast.Return) for node in ast.walk(branch))
 
 
-def _path(tree: ast.Module, line: int) -> list[ast.AST]:
-    """Return the nodes from the module down to the innermost statement at ``line``."""
-    path: list[ast.AST] = [tree]
-    while True:
-        inner = next((s for s in _statements(path[-1]) if s.lineno <= line <= (s.end_lineno or s.lineno)), None)
-        if inner is None:
-            return path
-        path.append(inner)
+def _is_among(value: Any, parts: Collection[Any]) -> bool:
+    is_shared = value is None or isinstance(value, int | float | str)  # equal constants are one object
+    return not is_shared and any(value is part for part in parts)
+
+
+def _resolve(node: ast.AST, variables: Mapping[str, Any]) -> Any:
+    """Return the object behind ``name`` or ``name.attribute``, or None if that would take running the script's code."""
+    if isinstance(node, ast.Attribute):
+        value = inspect.getattr_static(_resolve(node.value, variables), node.attr, None)
+        return None if hasattr(type(value), "__get__") else value
+    return variables.get(node.id) if isinstance(node, ast.Name) else None
+
+
+def _attributes(code: ast.AST) -> list[ast.Attribute]:
+    """Return the attributes that are read and not called."""
+    called = [node.func for node in ast.walk(code) if isinstance(node, ast.Call)]
+    return [node for node in ast.walk(code) if isinstance(node, ast.Attribute) and node not in called]
+
+
+def _read(call: Call) -> tuple[str | None, list[ast.AST]]:
+    """Return the source of a call's file, and the nodes from its function down to its statement."""
+    try:
+        source = Path(call.file).read_text(errors="replace")
+        path: list[ast.AST] = [_parse(source)]
+    except (OSError, ValueError, SyntaxError, RecursionError):
+        return None, []
+    while inner := next((s for s in _statements(path[-1]) if s.lineno <= call.line <= (s.end_lineno or s.lineno)), None):
+        path = [inner] if isinstance(inner, ast.FunctionDef | ast.AsyncFunctionDef) else [*path, inner]
+    return source, path
 
 
 def _statements(node: ast.AST) -> Iterator[ast.stmt]:
@@ -115,42 +171,3 @@ def _siblings_after(parent: ast.AST, child: ast.AST) -> Sequence[ast.stmt]:
         if isinstance(block, list) and child in block:
             return block[block.index(child) + 1 :]
     return ()
-
-
-def _does_work(statement: ast.stmt) -> bool:
-    return any(isinstance(node, ast.Call) and _name(node) not in NEGLIGIBLE_CALLS for node in ast.walk(statement))
-
-
-def repeats_fully(source: str, line: int, over_stages: Collection[int] = ()) -> int | None:
-    """Return the line of the outermost loop around ``line`` if a restart runs all of it again, else None.
-
-    A loop takes the restored step into account if ``run.steps``, or a variable computed from it, is in its ``range`` or ends the loop.
-    ``over_stages`` has the lines of loops that are meant to run again.
-    """
-    tree = _parse(source)
-    outermost = next((node for node in _path(tree, line) if isinstance(node, ast.For | ast.While) and node.lineno not in over_stages), None)
-    if not isinstance(outermost, ast.For) or not any(_name(node) == "range" for node in ast.walk(outermost.iter)):
-        return None
-    assignments = [node for node in ast.walk(tree) if isinstance(node, ast.Assign) and _uses_position(node.value, set())]
-    aware = {name for node in assignments for name in _targets(node)}
-    inside = list(ast.walk(outermost))
-    ends = [node.test for node in inside if isinstance(node, ast.If) and any(isinstance(n, ast.Break | ast.Return) for n in node.body)]
-    ends += [node.test for node in inside if isinstance(node, ast.While)]
-    return None if any(_uses_position(expression, aware) for expression in (outermost.iter, *ends)) else outermost.lineno
-
-
-def _uses_position(expression: ast.expr, aware: set[str]) -> bool:
-    called = {id(node.func) for node in ast.walk(expression) if isinstance(node, ast.Call)}  # ``optimizer.step()`` does not count
-    return any(
-        (isinstance(node, ast.Attribute) and node.attr in POSITION_NAMES and id(node) not in called)
-        or (isinstance(node, ast.Name) and node.id in aware)
-        for node in ast.walk(expression)
-    )
-
-
-def _targets(assignment: ast.Assign) -> Iterator[str]:
-    return (node.id for target in assignment.targets for node in ast.walk(target) if isinstance(node, ast.Name))
-
-
-def _name(node: ast.AST) -> str:
-    return str(getattr(node.func, "attr", getattr(node.func, "id", ""))) if isinstance(node, ast.Call) else ""

@@ -101,8 +101,7 @@ class Session:
         else:  # training starts from scratch
             require_protection(NEVER_RESTORES)
             stage.steps_elsewhere = stage.job_steps
-        if stage.watch and stage.watch.owners is None:  # a callback counts a step only after the end of its epoch
-            stage.epoch_ends.first_step(resumed=stage.steps > 0)
+        stage.check_loops(self.environment.place.generation)
 
     def release_staged(self) -> None:
         """Free the restored checkpoint after the first step. If a trainer cannot save that step, raise: the next stage needs it."""

@@ -1,23 +1,58 @@
-"""Tells the user's code from libraries, and reads its variables."""
+"""Tells the user's code from libraries, and reads its variables without changing them."""
 
 from __future__ import annotations
 
 import inspect
+import linecache
 import os
+import re
 import sys
 from functools import lru_cache
 from pathlib import Path
-from types import FrameType, FunctionType
-from typing import Any
+from types import CodeType, FrameType, FunctionType
+from typing import Any, NamedTuple
 
-_INSTALLED = ("site-packages", "dist-packages", f"{Path(__file__).parents[1]}/", f"{Path(os.__file__).parent}/", "<frozen ")
+_OUR_FOLDER = f"{Path(__file__).parents[1]}/"
+_INSTALLED = ("site-packages", "dist-packages", _OUR_FOLDER, f"{Path(os.__file__).parent}/", "<frozen ")
+_KEPT_LOCALS = re.compile(r"(?<!\*\*)(?<!% )(?<! in )(?<!dict\()\b(locals|vars)\(\)(?![.\[])")  # not unpacked, copied or only read
+_user_packages: set[str] = set()  # installed folders and single modules
+
+
+class Call(NamedTuple):
+    """A line of the user's code that is running. ``local_variables`` is None if reading them would change a dict of the script."""
+
+    file: str
+    line: int
+    local_variables: dict[str, Any] | None
+    global_variables: dict[str, Any]
+
+    @property
+    def variables(self) -> dict[str, Any]:
+        return self.global_variables | (self.local_variables or {})
+
+
+def adopt_calling_package() -> None:
+    """Treat the package that has called this function's caller as the user's code, even if it is installed."""
+    frame = sys._getframe(1).f_back
+    if frame is None:
+        return
+    file = frame.f_code.co_filename
+    package = frame.f_globals.get("__package__")
+    if is_user_file(file) or file.startswith(_OUR_FOLDER):
+        return
+    _user_packages.add(file.rsplit("/", package.count(".") + 1)[0] + "/" if package else file)
+    _class_files.cache_clear()
+
+
+def is_user_file(file: str) -> bool:
+    return not is_installed(file) or file.startswith(tuple(_user_packages))
 
 
 @lru_cache(maxsize=4096)
-def is_user_file(file: str) -> bool:
+def is_installed(file: str) -> bool:
     if any(part in file for part in _INSTALLED):
-        return False
-    return not any(file.startswith(f"{folder}/") and _has_packages(folder) for folder in sys.path[1:] if folder)
+        return True
+    return any(file.startswith(f"{folder}/") and _has_packages(folder) for folder in sys.path[1:] if folder)
 
 
 @lru_cache(maxsize=256)
@@ -54,9 +89,35 @@ def user_frames() -> list[FrameType]:
     return frames
 
 
+def find_calls() -> list[Call]:
+    """Return the user's lines that have led to this call, innermost first. Drop them soon, because they keep tensors alive."""
+    return [
+        Call(os.path.abspath(frame.f_code.co_filename), frame.f_lineno, _copy_locals(frame), frame.f_globals) for frame in user_frames()
+    ]
+
+
 def locals_of(frame: FrameType) -> dict[str, Any]:
-    variables = frame.f_locals
-    found = dict(variables)
-    if type(variables) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED and frame.f_trace is None:
-        variables.clear()  # before Python 3.13 the frame keeps this copy, and with it tensors that the script has dropped
-    return found
+    return _copy_locals(frame) or {}
+
+
+def _copy_locals(frame: FrameType) -> dict[str, Any] | None:
+    """Before Python 3.13, ``f_locals`` writes a function's variables into the dict that ``locals()`` returns, and leaves them there."""
+    code = frame.f_code
+    if sys.version_info >= (3, 13) or not code.co_flags & inspect.CO_OPTIMIZED:
+        return dict(frame.f_locals)
+    if _may_keep_locals(code):
+        return None
+    written = frame.f_locals
+    variables = dict(written)
+    is_only_ours = sys.getrefcount(written) == sys.getrefcount(variables) + 1  # the frame has the other reference
+    if is_only_ours and frame.f_trace is None:
+        for name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
+            written.pop(name, None)  # or it keeps tensors alive that the script drops
+    return variables
+
+
+def _may_keep_locals(code: CodeType) -> bool:
+    if "locals" not in code.co_names and "vars" not in code.co_names:
+        return False
+    lines = [linecache.getline(code.co_filename, line) for _, _, line in code.co_lines() if line]
+    return not all(lines) or any(map(_KEPT_LOCALS.search, lines))

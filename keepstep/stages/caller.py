@@ -6,18 +6,17 @@ import contextlib
 import os
 import re
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from itertools import takewhile
 from numbers import Number
 from pathlib import Path, PurePath
-from types import FrameType
 from typing import Any
 
 from keepstep.frameworks.site.sitecustomize import FOLDER_VARIABLE
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE
-from keepstep.rank.loops import surroundings
-from keepstep.rank.user_code import locals_of, user_frames
+from keepstep.rank.loops import read_surroundings
+from keepstep.rank.user_code import Call, find_calls, is_installed
 from keepstep.stages.arguments import read_arguments, remove_added
 from keepstep.stages.keys import StageKey, stable_words
 
@@ -25,47 +24,54 @@ NAME_VARIABLE = "KEEPSTEP_STAGE"
 _SET_BY_SHELLS = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "TORCHELASTIC_RUN_ID", LAUNCH_VARIABLE})  # or by launch tools
 _SETTING = re.compile(r"^--|=|^[-+.\de]*\d$")
 _DEPTH, _ITEMS = 3, 32  # of a loop's value, which may be a dataset
+_UNKEYED_IN_0_2 = frozenset({"steps", "step", "epoch"})  # its saved keys lack the values of loops over such attributes
 
 
 @dataclass(frozen=True)
 class Caller:
     """``label`` is for messages, such as "train.py:31, fold=2". ``loops`` has the (file, line) of each loop over stages.
 
-    ``aliases`` maps the hashes that release 0.2 may have saved for this stage to those in ``key``."""
+    ``aliases`` maps the hashes that release 0.2 may have saved for this stage to those in ``key``. ``former`` has the place, loops
+    and sources as that release saw them. ``hides_loops``: the values of a loop could not be read."""
 
     key: StageKey
     label: str
     loops: frozenset[tuple[str, int]]
     aliases: dict[str, str] = field(default_factory=dict)
+    former: StageKey | None = None
+    hides_loops: bool = False
+
+    def update_key(self, saved: StageKey) -> StageKey:
+        """Return a saved key with today's hashes in place of those of an earlier release."""
+        if self.former and saved.place == self.former.place and (self.hides_loops or saved.loops == self.former.loops):
+            saved = replace(saved, place=self.key.place, loops=self.key.loops)
+        return replace(
+            saved, command=self.aliases.get(saved.command, saved.command), details=self.aliases.get(saved.details, saved.details)
+        )
+
+    def move_here(self, saved: StageKey) -> StageKey:
+        """Return a saved key as if its stage had begun in this place, which may be outside its loops."""
+        here = self.former if self.former and self.former.sources == saved.sources else self.key
+        return replace(saved, place=here.place, loops=self.key.loops and saved.loops)
 
 
 def find_caller() -> Caller:
     """Describe the place in the user's script that has led to this call."""
-    places, lines, values, sources, loops = [], [], [], [], set()
-    for frame in user_frames():
-        file, line = os.path.abspath(frame.f_code.co_filename), frame.f_lineno
-        lines.append(f"{os.path.basename(file)}:{line}")
-        with contextlib.suppress(OSError, ValueError, SyntaxError, RecursionError):
-            source = Path(file).read_text(errors="replace")
-            sources.append(f"{_hash(os.path.basename(file))}:{_hash(source)}")
-            line, names_by_loop = surroundings(source, line)
-            loops |= {(file, loop) for loop in names_by_loop}
-            values += _values(frame, [name for names in names_by_loop.values() for name in names])
-        places.append(f"{os.path.basename(file)}:{line}")
+    calls = find_calls()
+    lines = [f"{os.path.basename(call.file)}:{call.line}" for call in calls]
+    place, values, loops = _describe_place(calls)
     job = os.environ.get("KEEPSTEP_JOB_ID", "")
     if name := os.environ.get(NAME_VARIABLE, ""):
         return Caller(StageKey(job, _hash(name), program=_hash(name), shell="named"), name, frozenset(loops))
     argv = [word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))]  # all ranks need the same key
     shell, variables = _shell()
-    key = StageKey(
-        job,
+    key = replace(
+        place,
+        job=job,
         command=_hash(stable_words([*variables, *argv])),
-        place=_hash(places),
-        loops=_hash(values) if values else "",
         details=_hash([variables, argv, lines]),
         program=_hash(_program(argv)),
         shell=shell,
-        sources=" ".join(sources),
     )
     aliases = {}
     for former in _list_without_hooks(variables):
@@ -76,7 +82,25 @@ def find_caller() -> Caller:
         ", ".join([*lines[-1:], *(value for value in values[:4] if len(value) <= 60)]) or os.path.basename(sys.argv[0]),
         frozenset(loops),
         aliases,
+        former=_describe_place([call for call in calls if not is_installed(call.file)], _UNKEYED_IN_0_2)[0],
+        hides_loops=any(call.local_variables is None and read_surroundings(call).loops for call in calls),
     )
+
+
+def _describe_place(calls: list[Call], unkeyed: frozenset[str] = frozenset()) -> tuple[StageKey, list[str], set[tuple[str, int]]]:
+    """Return a key with only place, loops and sources, the values of these loops, and their (file, line)."""
+    places, values, sources, loops = [], [], [], set()
+    for call in calls:
+        name = os.path.basename(call.file)
+        around = read_surroundings(call)
+        places.append(f"{name}:{around.line}")
+        if around.source is not None:
+            sources.append(f"{_hash(name)}:{_hash(around.source)}")
+        for loop in around.loops:
+            if unkeyed.isdisjoint(loop.attributes):
+                loops.add((call.file, loop.line))
+                values += _values(call.local_variables or {}, loop.variables)
+    return StageKey("", place=_hash(places), loops=_hash(values) if values else "", sources=" ".join(sources)), values, loops
 
 
 def _list_without_hooks(variables: list[str]) -> list[list[str]]:
@@ -101,8 +125,7 @@ def _program(words: list[str]) -> list[str]:
     return list(takewhile(lambda word: not _SETTING.search(word), words))
 
 
-def _values(frame: FrameType, names: list[str]) -> list[str]:
-    variables = locals_of(frame) if names else {}
+def _values(variables: dict[str, Any], names: list[str]) -> list[str]:
     return [f"{name}={text}" for name in names if (text := _text(variables.get(name), _DEPTH)) is not None]
 
 

@@ -8,8 +8,8 @@ Order only decides between equal keys.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 
 from keepstep.stages.hyperparameters import find_differences
 
@@ -50,11 +50,6 @@ def stable_words(words: Sequence[str]) -> list[str]:
             kept.append(_TIME_OR_ID.sub("#", word))
         is_value = False
     return kept
-
-
-def resolve_aliases(saved: StageKey, aliases: Mapping[str, str]) -> StageKey:
-    """Return a saved key with today's hashes in place of those of an earlier release."""
-    return replace(saved, command=aliases.get(saved.command, saved.command), details=aliases.get(saved.details, saved.details))
 
 
 def find_stage(key: StageKey, saved: Sequence[StageKey], used: Collection[int]) -> int | None:

@@ -20,7 +20,7 @@ from keepstep.snapshot.tree import StateError, StateUnavailable
 from keepstep.stages.caller import NAME_VARIABLE, Caller, find_caller
 from keepstep.stages.handover import UNSAVED, Handover, Outcome, has_finished, hold, note_finished, read_handover
 from keepstep.stages.hyperparameters import Hyperparameters, find_differences
-from keepstep.stages.keys import StageKey, find_stage, guess_stage, has_same_origin, resolve_aliases
+from keepstep.stages.keys import StageKey, find_stage, guess_stage, has_same_origin
 from keepstep.stages.saved import SOURCE_FOLDERS, SavedStage, pack, unpack
 
 PENDING_POLL_S = 0.002
@@ -142,8 +142,7 @@ class Stages:
             return begin.step
         assert handover.restored is not None
         caller = self._find_caller()
-        key = caller.key  # the script asks in another place than it restores, and maybe outside its loops
-        index, _ = self._find(caller, [replace(each, place=key.place, loops=key.loops and each.loops) for each in saved], saved)
+        index, _ = self._find(caller, [caller.move_here(each) for each in saved], saved)  # the script restores in another place
         return 0 if index is None else handover.restored[index][1]
 
     def read_unfinished(self) -> list[SavedStage]:
@@ -261,7 +260,7 @@ class Stages:
             may_be_next_trial = bool(self.caller.loops) and not key.loops and self._has_finished(saved.key)  # if the loop skips that one
             if follows_new_stage or may_be_next_trial or any(other.command == saved.key.command for other in siblings):
                 self._warn_for_place(BY_ORDER, [])
-        elif saved.key in siblings:
+        elif saved.key in siblings or self.caller.hides_loops:
             self._warn_for_place(BY_ORDER, [])
 
     def _warn_for_place(self, text: str, names: list[str]) -> None:
@@ -316,7 +315,7 @@ class Stages:
 
     def _find(self, caller: Caller, keys: list[StageKey], saved: list[StageKey]) -> tuple[int | None, bool]:
         """Return (the index that ``caller`` continues or None, whether that is a guess). ``keys`` stand for ``saved`` in comparisons."""
-        keys = [resolve_aliases(key, caller.aliases) for key in keys]
+        keys = [caller.update_key(key) for key in keys]
         if (index := find_stage(caller.key, keys, self._handover.used)) is not None:
             return index, False
         if caller.key.hyperparameters and not self.upcoming.must_match(self._environment.place.world_size):

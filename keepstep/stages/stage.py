@@ -15,7 +15,9 @@ from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, StepL
 from keepstep.frameworks.settings import Settings
 from keepstep.position.epoch_ends import EpochEnds
 from keepstep.position.sources import PREFETCHING, Feeds
+from keepstep.rank.loops import find_step_loops
 from keepstep.rank.reporter import Reporter
+from keepstep.rank.user_code import find_calls
 from keepstep.reasons import EventReason
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.structure import CHANGED, differences
@@ -34,6 +36,15 @@ WINDOW_LOST = (
     "The earlier training ended inside an accumulation window, whose gradients KeepStep could not save. The next update lacks them. "
     "To extend a job exactly, let it end right after an update"
 )
+WORK_AFTER_STEP = "The work at {place} comes after run.step, so a restart can skip it once. Move it before run.step"
+RESTARTED_LOOP = (
+    "Training resumed after step {step}, but the loop at {place} always runs its full number of iterations. The job may train longer than"
+    " you asked. Use `while run.steps < N:`, or start the range at `run.steps`"
+)
+EMPTY_PASS = (
+    "Training resumed after the last batch of an epoch, so the loader's first pass was empty. Check that the loop at {place} ran once for "
+    "each epoch. If it did not, let run.steps end that loop"
+)
 
 
 class Stage:
@@ -50,7 +61,6 @@ class Stage:
         self.steps_elsewhere: int | None = None  # of the other stages; None until this one begins
         self.stepped = False  # in this process
         self.step_ended: float | None = None  # seconds of ``perf_counter``
-        self.calls_noted = False
         self.asked_step = False  # the script has read ``run.steps`` before ``run.restore``. Our own code reads ``Stage.steps`` there
         self.elastic = False
         self.memory: dict[str, Any] = {}  # for trainers; not saved
@@ -66,7 +76,7 @@ class Stage:
         self.weights = WeightsWatch({})
         self.watch: Watch | None = None
         self.feeds = Feeds(partial(self._warn, EventReason.STATE_NOT_SAVED))
-        self.epoch_ends = EpochEnds({}, 1, (), lambda *_: None)
+        self.epoch_ends = EpochEnds({}, 1)
 
     @property
     def steps(self) -> int:
@@ -121,9 +131,9 @@ class Stage:
         return saved
 
     def watch_script(self, world_size: int) -> None:
-        """Look out for state that is not saved, and for work between epochs."""
+        """Look out for state that is not saved, and for the ends of epochs."""
         self.watch = Watch(self._framework, partial(self._warn, EventReason.STATE_NOT_SAVED), self.steps, self._in_place)
-        self.epoch_ends = EpochEnds(self.parts, world_size, self._stages.caller.loops, partial(self._warn, EventReason.STATE_CHANGED))
+        self.epoch_ends = EpochEnds(self.parts, world_size)
 
     def _adapt_to_script(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Give the restored parts the settings that the user has changed, and fetch the best model from an earlier folder."""
@@ -168,6 +178,28 @@ class Stage:
             events = self.settings.events()
         for reason, text in events:
             self._warn(reason, text, text)
+
+    def check_loops(self, generation: int) -> None:
+        """Warn about loops that a restart gets wrong. Call it before the first ``count_step``."""
+        if self.watch is None or self.watch.owners is not None:  # a callback counts a step only after the end of its epoch
+            self.epoch_ends = EpochEnds({}, 1)
+            return
+        try:
+            loops = find_step_loops(find_calls(), self.parts.values(), self._stages.caller.loops)
+        except RecursionError:  # a huge expression
+            loops = []
+        self.epoch_ends.includes_endless = len(loops) != 1
+        unprotected = loops[:1] if self.epoch_ends.can_delay() else loops
+        for loop in unprotected:
+            if loop.work:
+                self._warn(EventReason.WORK_SKIPPED, f"{loop.work} {generation}", WORK_AFTER_STEP.format(place=loop.work))
+        if not (self.steps and loops):
+            return
+        outer = loops[-1]
+        if outer.is_fixed:
+            self._warn(EventReason.LOOP_STARTS_OVER, outer.place, RESTARTED_LOOP.format(place=outer.place, step=self.steps))
+        elif len(loops) > 1 and outer.is_for and self.epoch_ends.began_with_empty_pass():
+            self._warn(EventReason.STATE_CHANGED, outer.place, EMPTY_PASS.format(place=outer.place))
 
     def count_step(self, fresh: dict[str, Any]) -> None:
         """Count a step, after which ``fresh`` replaces the parts of the same names."""

@@ -1,12 +1,14 @@
 """The rule: whatever is carried from step to step and changes must be in the snapshot.
 
-In doubt we stay silent, because false alarms teach users to ignore the true ones.
+Verification finds lost state that the next step reads. This rule is for state that is read only later, such as a best score or an average
+of weights. In doubt we stay silent, because false alarms teach users to ignore the true ones.
 """
 
 from __future__ import annotations
 
 import random
 import sys
+import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -25,7 +27,7 @@ from keepstep.snapshot.own_state import OwnState
 from keepstep.unsaved import advice
 from keepstep.unsaved.saved import Saved
 from keepstep.unsaved.script import Script
-from keepstep.unsaved.walk import Found, Kind, Walk, fields_of, is_cursor, is_source
+from keepstep.unsaved.walk import Found, Kind, Walk, fields_of, is_source
 
 SAMPLES = 128  # unsaved arrays that we read for each part or variable
 _NOT_STATE = ("settings", "prefetching", "interval")  # attached notes whose numbers could equal a counter by chance
@@ -38,6 +40,7 @@ class Mark:
 
     owner: Callable[[], Any]
     value: Any
+    at: float  # seconds of ``monotonic``
 
 
 class Look:
@@ -50,8 +53,13 @@ class Look:
         self._script, self._walk, self._parts, self._listed = script, walk, parts, listed
         self._shared, self._own = trees or ({}, OwnState())
         self._part_ids = {id(part) for part in parts.values()}
-        weights = (found.value for found in walk.found if found.kind is Kind.WEIGHT and not found.place.variable)
+        weights = (found.value for found in walk.found if self._is_weight_of_part(found))
         self._shapes = {tuple(weight.shape) for weight in weights if not _is_lazy(weight)}
+
+    def _is_weight_of_part(self, found: Found) -> bool:
+        if found.place.variable:
+            return False
+        return found.kind is Kind.WEIGHT or (found.kind is Kind.ARRAY and found.place.holder in self._parts)
 
     @cached_property
     def _all(self) -> Saved:
@@ -90,13 +98,13 @@ class Look:
             yield found
 
     def _may_be_state(self, found: Found) -> bool:
-        place = found.place
+        like_weights = not found.place.library and tuple(found.value.shape) in self._shapes
         if self._is_carried(found):
-            return not (place.log and found.kind is Kind.ARRAY)
-        if place.log or not self._script.overwritten.isdisjoint(place.keys):
-            return False
-        like_weights = not place.library and tuple(found.value.shape) in self._shapes and "grad" not in place.path
-        return found.kind is Kind.WEIGHT or like_weights
+            return found.kind is Kind.WEIGHT or like_weights or self._steers(found)
+        return self._script.overwritten.isdisjoint(found.place.keys) and (found.kind is Kind.WEIGHT or like_weights)
+
+    def _steers(self, found: Found) -> bool:
+        return not self._script.steering.isdisjoint(found.place.keys[-1:])
 
     def _is_carried(self, found: Found) -> bool:
         keys = {*found.place.keys, found.place.variable}
@@ -110,10 +118,10 @@ class Look:
         """Whether training has carried the object on to another value in the last ``steps`` steps."""
         script, place, kept = self._script, found.place, before.owner() is found.owner
         if found.kind is Kind.NUMBER:
-            if not self._is_carried(found) or before.value == now.value or now.value != now.value or script.clocks & {*place.keys}:
+            if not self._is_carried(found) or before.value == now.value or now.value != now.value or _is_time(now.value, before.at):
                 return False
-            counts = isinstance(now.value, int) and now.value - before.value == steps and not place.log
-            return script.influences(place.keys) or (counts and script.statistics.isdisjoint(place.keys))
+            counts = isinstance(now.value, int) and now.value - before.value == steps and script.reset.isdisjoint(place.keys)
+            return (counts or self._steers(found)) and script.divisors.isdisjoint(place.keys)  # a divisor belongs to a mean
         if found.kind not in (Kind.WEIGHT, Kind.ARRAY):
             return (
                 kept
@@ -127,9 +135,9 @@ class Look:
         if not differs or (found.kind is Kind.WEIGHT and kept):
             return differs
         if self._is_carried(found):
-            return arrays.size(found.value) > 1 or script.influences((*place.keys, place.variable))
+            return arrays.size(found.value) > 1 or self._steers(found)
         # An average of weights moves slowly, but a scratch buffer of the same shape jumps.
-        return kept and bool(abs(now.value - before.value).sum() < abs(before.value).sum() / 2)
+        return kept and arrays.size(found.value) > 1 and bool(abs(now.value - before.value).sum() < abs(before.value).sum() / 2)
 
     def is_saved(self, found: Found, before: Mark | None, now: Mark) -> bool:
         """Whether a restart gets the object back: from the snapshot, or because the script computes it from ``run.steps``."""
@@ -155,7 +163,8 @@ class Look:
             fields = {key: one for key, one in _state_fields(value).items() if not same(before.value.get(key), now.value[key])}
             return any(self._holds(saved, key, one) for key, one in fields.items())
         # A copy of saved weights is made again, but an optimizer would go on from its own stale ones.
-        return (self._all if found.kind is Kind.WEIGHT and id(value) not in self._trained else self._handmade).has_values(value)
+        may_be_copy = id(value) not in self._trained and (found.kind is Kind.WEIGHT or not self._is_carried(found))
+        return (self._all if may_be_copy else self._handmade).has_values(value)
 
     def _holds(self, saved: Saved, key: str, value: Any) -> bool:
         return (self._all.shares_memory(value) or saved.has_values(value)) if arrays.is_array(value) else saved.has_number(key, value)
@@ -167,8 +176,6 @@ class Look:
         value, place, fields = found.value, found.place, fields_of(found.value)
         if self._walk.in_trainer or self._script.from_restore & {*place.keys, place.variable}:
             return True
-        if not (is_source(value) or "_index_sampler" in fields):  # a list or a range may just split what a saved loader yields
-            return self._has_source() or not place.variable
         if is_a(value, "keepstep.data.Batches"):
             return id(value) in self._walk.in_parts
         sampler = fields.get("batch_sampler") or fields.get("_index_sampler")
@@ -180,7 +187,7 @@ class Look:
 
 
 def mark_of(found: Found) -> Mark:
-    return Mark(_reference(found.owner), _reading(found))
+    return Mark(_reference(found.owner), _reading(found), time.monotonic())
 
 
 def _reading(found: Found) -> Any:
@@ -195,8 +202,13 @@ def _reading(found: Found) -> Any:
     if found.kind is Kind.OPTIMIZER:
         return [arrays.sample(one) for one in _moments_of(value)[:2]]
     if found.kind is Kind.DATA:
-        return value.__length_hint__() if is_cursor(value) else fields_of(value).get("_num_yielded", fields_of(value).get("_batch"))
+        return fields_of(value).get("_num_yielded", fields_of(value).get("_batch"))
     return value
+
+
+def _is_time(number: float, since: float) -> bool:
+    """Whether a clock has shown this number since that time of ``monotonic``."""
+    return any(0 <= now - number <= time.monotonic() - since for now in (time.time(), time.perf_counter()))
 
 
 def _state_fields(value: Any) -> dict[str, Any]:

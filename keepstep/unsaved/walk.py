@@ -7,39 +7,36 @@ like modules and optimizers. That leaves out progress bars, loggers and the inte
 from __future__ import annotations
 
 import gc
-import re
 import sys
 from argparse import Namespace
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from enum import Enum, auto
 from itertools import islice
-from types import FunctionType, GeneratorType, ModuleType, SimpleNamespace
+from types import FrameType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 from keepstep.frameworks import arrays
 from keepstep.frameworks.arrays import is_a
-from keepstep.rank.user_code import locals_of, user_files
+from keepstep.rank.user_code import user_files
 from keepstep.unsaved.script import Script
 
 PER_PART, PER_VARIABLE, IN_VARIABLES = 30_000, 4000, 30_000  # objects that one walk visits
 LONG, OF_LONG = 2000, 16  # a longer container is data, and we look at only a few of its items
-_LOGS = re.compile("meter(?<!parameter)|logg|timer|timing|progress|cache|metric|profil|monitor|histor|scratch|(?<![a-z])stats", re.I)
 _GENERATORS = ("random.Random", "numpy.random.Generator", "numpy.random.RandomState", "torch.Generator")
-_WRAPPERS = {"enumerate", "zip", "map", "filter", "cycle", "islice", "chain"}
 _MODULE_FIELDS = ("_parameters", "_buffers", "_modules")
 _INTERNAL = {*_MODULE_FIELDS, "_non_persistent_buffers_set"}
 _EMPTY = (str, bytes, bool, type(None), type, ModuleType)
 
 
 class Kind(Enum):
-    WEIGHT = auto()  # an array that is state by design: a parameter, a buffer, a variable
+    WEIGHT = auto()  # an array that is state by design: a parameter or a variable
     ARRAY = auto()
     NUMBER = auto()
     GENERATOR = auto()
     OPTIMIZER = auto()
     STATEFUL = auto()  # a library's object with a state_dict, such as a scheduler
-    DATA = auto()  # a loader or an iterator
+    DATA = auto()  # a loader or its iterator
 
 
 class Place(NamedTuple):
@@ -50,7 +47,6 @@ class Place(NamedTuple):
     keys: tuple[str, ...] = ()  # in terms of ``Script``: the last variable or attribute, and the string keys after it
     variable: str = ""  # at the start of the path; empty if a part is there
     library: bool = False  # a library's code manages it
-    log: bool = False  # by its name, it only describes training
 
 
 class Found(NamedTuple):
@@ -61,12 +57,12 @@ class Found(NamedTuple):
 
 
 class Walk:
-    """``read`` is called with each file of the user that defines something we meet, and must add it to ``script``."""
+    """One walk. It has ``script`` read each file of the user that defines something we meet."""
 
-    def __init__(self, script: Script, read: Callable[[str], Any], in_trainer: bool) -> None:
+    def __init__(self, script: Script, in_trainer: bool) -> None:
         self.found: list[Found] = []
         self.in_parts: set[int] = set()  # ids of all that the parts reach
-        self._script, self._read, self.in_trainer = script, read, in_trainer
+        self._script, self.in_trainer = script, in_trainer
         self._seen: set[int] = set()
         self._kept: list[Any] = []  # so that no id is used twice
         self._left_out: set[int] = set()
@@ -94,7 +90,7 @@ class Walk:
     def variables(self, variables: Iterable[tuple[str, Any]]) -> None:
         for name, value in variables:
             if name not in self._script.overwritten or name in self._script.carried or name in self._script.iterated:
-                place = Place(name, name, (name,), name, log=bool(_LOGS.search(name)))
+                place = Place(name, name, (name,), name)
                 # Once the limit is reached, each variable still gets a short look.
                 self._left -= self._walk(place, value, max(OF_LONG, min(PER_VARIABLE, self._left)))
 
@@ -127,16 +123,11 @@ class Walk:
             if not place.library and not is_a(value, "random.SystemRandom"):
                 self._note(Kind.GENERATOR, place, value)
         else:
-            if not place.library and self._is_data(place, value):
+            if not place.library and (is_source(value) or is_a(value, "torch.utils.data.dataloader._BaseDataLoaderIter")):
                 self._note(Kind.DATA, place, value)
             if id(value) not in self._seen:
                 self._seen.add(id(value))
                 yield from self._contents(place, value)
-
-    def _is_data(self, place: Place, value: Any) -> bool:
-        if isinstance(value, list | tuple) or is_a(value, "tensorflow.data.Dataset"):
-            return place.path in (self._script.stepped_through or ()) and place.path == place.variable
-        return is_source(value) or is_a(value, "torch.utils.data.dataloader._BaseDataLoaderIter") or is_cursor(value)
 
     def _contents(self, place: Place, value: Any) -> Iterator[tuple[Place, Any]]:
         kind = type(value)
@@ -148,9 +139,10 @@ class Walk:
             for i, item in enumerate(islice(value, OF_LONG if len(value) > LONG else None)):
                 yield place._replace(path=f"{place.path}[{i}]"), item
         elif kind is FunctionType:
-            yield from self._closure(place, value)
-        elif kind is GeneratorType or (kind.__name__ in _WRAPPERS and kind.__module__ in ("builtins", "itertools")):
-            yield from self._iterator(place, value)
+            for file in user_files(value):
+                self._script.read(file)
+        elif hasattr(kind, "__next__") and kind.__module__ in ("builtins", "itertools"):  # such as a generator, which may read a loader
+            yield from ((place, item) for item in _held_by(value) if is_source(item) or hasattr(type(item), "__next__"))
         elif kind.__module__.startswith("keepstep."):
             return
         elif is_a(value, *arrays.NNX_CLASSES) or (kind.__module__.startswith("flax.") and "jax" in sys.modules):
@@ -164,33 +156,16 @@ class Walk:
         else:
             yield from self._object(place, value)
 
-    def _closure(self, place: Place, function: FunctionType) -> Iterator[tuple[Place, Any]]:
-        for file in user_files(function):
-            self._read(file)
-            for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-                path = f"{name} in {place.path}"
-                yield from ((place._replace(path=path, holder=path, keys=(name,)), item) for item in gc.get_referents(cell))
-
-    def _iterator(self, place: Place, iterator: Any) -> Iterator[tuple[Place, Any]]:
-        """Yield the variables of a generator, and the iterators of the loops that it is in."""
-        if (frame := getattr(iterator, "gi_frame", None)) is not None and not iterator.gi_running:
-            for file in user_files(frame):
-                self._read(file)
-                for name, item in locals_of(frame).items():
-                    path = f"{name} in {place.path}"
-                    yield place._replace(path=path, holder=path, keys=(name,)), item
-        ours = frame is not None and frame.f_globals.get("__name__", "").startswith("keepstep.")
-        yield from ((place, item) for item in gc.get_referents(iterator) if (is_source(item) if ours else hasattr(type(item), "__next__")))
-
     def _object(self, place: Place, value: Any) -> Iterator[tuple[Place, Any]]:
         kind, fields = type(value), fields_of(value)
         names = {base.__name__ for base in kind.__mro__}
         files = user_files(kind)
         for file in files:
-            self._read(file)
+            self._script.read(file)
         if names & {"Metric", "_BaseDataLoaderIter"}:
             return
-        place = place._replace(log=place.log or bool(_LOGS.search(kind.__name__)))
+        if place.path in self._script.iterated and not (files or is_source(value)):  # such as a progress bar around a loader
+            yield from ((place, item) for item in fields.values() if is_source(item))
         is_module = is_a(value, "torch.nn.Module")
         if is_module:
             yield from self._module(place, fields)
@@ -211,7 +186,7 @@ class Walk:
         if plain or is_module or holds_variables or is_source(value) or hasattr(kind, "state_dict"):
             own = is_module or holds_variables or hasattr(kind, "state_dict")
             for key, item in islice(fields.items(), LONG):
-                if not (type(item) in _EMPTY or key in _INTERNAL or "hook" in key or key.startswith("_self_")):
+                if not (type(item) in _EMPTY or key in _INTERNAL or (key.startswith("_") and "hook" in key) or key.startswith("_self_")):
                     path = f"{place.path}.{key}"
                     holder = place.holder if own and place.variable else path
                     library = not plain and not is_source(value)
@@ -234,7 +209,7 @@ class Walk:
                     yield inner._replace(holder=place.holder), item
                 elif item is not None:
                     self._kept.append(item)
-                    self._note(Kind.WEIGHT, inner, item)
+                    self._note(Kind.WEIGHT if group == "_parameters" else Kind.ARRAY, inner, item)
 
 
 def fields_of(value: Any) -> dict[str, Any]:
@@ -248,6 +223,6 @@ def is_source(value: Any) -> bool:
     return is_a(value, "torch.utils.data.DataLoader", "keepstep.data.Batches")
 
 
-def is_cursor(value: Any) -> bool:
-    """Whether this is the iterator of a list, a range or the like."""
-    return type(value).__module__ == "builtins" and hasattr(type(value), "__length_hint__")
+def _held_by(iterator: Any) -> list[Any]:
+    held = gc.get_referents(iterator)
+    return held + gc.get_referents(*(one for one in held if type(one) is FrameType))  # in Python 3.10, a generator has only its frame

@@ -6,7 +6,6 @@ changed between two looks and is not in that snapshot gets a warning.
 
 from __future__ import annotations
 
-import linecache
 import sys
 import time
 import weakref
@@ -14,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from keepstep.frameworks.registry import Adapter, ListsSaved, WatchesOptimizers
-from keepstep.rank.user_code import locals_of, user_frames
+from keepstep.rank.user_code import find_calls
 from keepstep.unsaved import advice
 from keepstep.unsaved.rule import Look, Mark, Trees, mark_of
 from keepstep.unsaved.script import Script
@@ -22,7 +21,6 @@ from keepstep.unsaved.walk import Found, Kind, Walk
 
 LONGEST_GAP_S = 600.0  # between two looks
 LARGE = 3000  # objects in a walk; with more, we look less often
-FILES, FILE_CHARS = 40, 200_000  # of the user's source that we read
 EXTRA_LOOKS = 8  # for new optimizers; a script may create one at every step
 MAX_WARNINGS = 8
 
@@ -35,7 +33,7 @@ class Watch:
     def __init__(self, framework: Adapter, warn: Callable[[str, str], None], step: int, in_place: Collection[str] = ()) -> None:
         self._framework, self._warn, self._start, self._in_place = framework, warn, step, in_place
         self.owners: list[Any] | None = None  # objects whose attributes a callback of ours saves; None in a plain loop
-        self._script, self._files = Script(), set[str]()
+        self._script = Script()
         self._marks: dict[str, Mark] = {}
         self._looked, self._looked_at, self._next = 0, 0.0, 0
         self._first = step + (2 if step else 1)  # a restart's first step has no time to lose
@@ -45,6 +43,8 @@ class Watch:
         self._warned: set[str] = set()
 
     def step_finished(self, step: int) -> None:
+        if step == self._start + 1:  # its optimizers include those of a loop before this stage
+            return
         for optimizer in self._stepped():
             if optimizer not in self._optimizers:
                 self._optimizers[optimizer] = step
@@ -65,28 +65,22 @@ class Watch:
     def _is_due(self, step: int) -> bool:
         return step >= self._next or self._new_optimizer or time.monotonic() - self._looked_at > LONGEST_GAP_S
 
-    def _read(self, file: str, lines: Iterable[int] = ()) -> None:
-        if file not in self._files and len(self._files) < FILES:
-            self._files.add(file)
-            if len(source := "".join(linecache.getlines(file))) < FILE_CHARS:
-                self._script.add(source, list(lines))
-
     def _variables(self) -> list[tuple[str, Any]]:
-        """Return the local and global variables of the user's frames."""
-        frames = user_frames()
-        for file in dict.fromkeys(frame.f_code.co_filename for frame in frames):
-            self._read(file, [frame.f_lineno for frame in frames if frame.f_code.co_filename == file])
-        scopes = [*map(locals_of, frames), *{id(frame.f_globals): frame.f_globals for frame in frames}.values()]
+        """Return the local and global variables of the user's running code."""
+        calls = find_calls()
+        for call in calls:
+            self._script.read(call.file, [other for other in calls if other.file == call.file])
+        scopes = [call.local_variables or {} for call in calls] + [call.global_variables for call in calls]
         unique = {(name, id(value)): (name, value) for scope in scopes for name, value in list(scope.items()) if not name.startswith("__")}
         return list(unique.values())
 
     def _look(self, step: int, parts: dict[str, Any], trees: Trees | None) -> None:
         variables = self._variables()
-        walk = Walk(self._script, self._read, in_trainer=self.owners is not None)
+        walk = Walk(self._script, in_trainer=self.owners is not None)
         walk.parts(parts, self.owners or ())
         walk.variables(variables)
         seen = {id(found.value) for found in walk.found}
-        hidden = [one for one in self._stepped() if id(one) not in seen and self._optimizers[one] <= self._looked]
+        hidden = [one for one in self._stepped() if id(one) not in seen and self._optimizers.get(one, step) <= self._looked]
         walk.variables((type(one).__name__, one) for one in hidden)
         self._next = self._start + (step - self._start) * (2 if len(walk) < LARGE else 16) if self._looked else 0
         listed = self._framework.saved_variables(parts) if isinstance(self._framework, ListsSaved) else ()
@@ -104,10 +98,13 @@ class Watch:
 
     def _is_lost(self, look: Look, found: Found, before: Mark | None, now: Mark, step: int) -> bool:
         if found.kind is Kind.OPTIMIZER and found.value in self._optimizers:  # we saw it train
-            if not self._script.overwritten.isdisjoint(found.place.keys):
+            place = found.place
+            is_new = before is None or before.owner() is not found.value
+            is_attribute = place.path != place.variable and not place.library  # a method may create one at each step
+            if (is_new and is_attribute) or not self._script.overwritten.isdisjoint(place.keys):
                 return False
             # One without state is lost only if a restart would come up with the one that it replaced.
-            late = self._optimizers[found.value] > max(self._looked, self._first) and (before is None or before.owner() is not found.value)
+            late = is_new and self._optimizers[found.value] > max(self._looked, self._start + 2)
             return (late and bool(found.place.variable)) or not look.is_saved(found, before, now)
         changed = look.is_looped_over(found) or (before is not None and look.changed(found, before, now, step - self._looked))
         return changed and not look.is_saved(found, before, now)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import time
 
 import pytest
@@ -68,36 +66,6 @@ def test_a_rank_that_is_stuck_is_ended_on_proof_and_long_before_the_limit(server
     assert (incident["cause"], incident["blamed_rank"], incident["lost_steps"]) == ("hang", 1, 0)
     assert "called at read_sample (train.py:" in incident["message"]
     assert "and waits for a lock" in incident["message"]
-
-
-AFTER_STEP = """
-import time
-import torch, keepstep
-
-run = keepstep.start()
-model = torch.nn.Linear(2, 1)
-run.restore(model=model)
-def evaluate():
-    print("evaluates", flush=True)
-    time.sleep(3)
-
-while run.steps < 40:
-    time.sleep(0.01)
-    run.step()
-    if run.steps == 20:
-        evaluate()
-"""
-
-
-def test_a_success_says_that_interrupted_work_was_not_repeated(server: Server) -> None:
-    job = server.submit({"train.py": AFTER_STEP}, resources={"nodes": 1}, checkpoint={"snapshot_every_steps": 1})
-    wait_for("it evaluates", lambda: "evaluates" in job.log(0))
-    time.sleep(1.5)
-    os.kill(job.pid(0), signal.SIGKILL)
-    ended = job.wait()
-    assert ended["state"] == "SUCCEEDED"
-    assert "work may be missing after step 20 (train.py:15)" in ended["message"]
-    assert [e["rank"] for e in job.items("events") if e["reason"] == "WorkSkipped"] == [0]
 
 
 QUIET = "import os, time\nprint('up', flush=True)\ntime.sleep(1000 if os.environ['KEEPSTEP_GENERATION'] < '9' else 0)\n"

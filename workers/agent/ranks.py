@@ -274,7 +274,7 @@ class Ranks:
         current = self._ranks.get(rank)
         if current is None or (current.report.pid not in (None, pid)):
             return
-        current.record_exit(at, code, self._log_pump.drain(rank), self.evidence)
+        current.record_exit(at, code, self._log_pump.drain(rank))
         self._read_notes()  # status pages are read only while ranks run
         remove_cgroup(self._drill_cgroup)
         self._changed()

@@ -20,8 +20,6 @@ from workers.agent.rank_reports import Window, find_updates, from_board, with_co
 from workers.contract.agent_messages import LaunchOrder, MergedVerdict
 from workers.contract.messages import RankReport, RankState
 from workers.evidence.signs_of_life import Signs
-from workers.evidence.skipped_work import unrepeated_work
-from workers.evidence.stacks import Evidence
 from workers.logs.last_words import LastWords
 from workers.system.disks import describe_full_disks
 
@@ -117,7 +115,7 @@ class WatchedRank:
                 return view
         return None
 
-    def record_exit(self, at: float, code: int, tail: str, evidence: Evidence) -> None:
+    def record_exit(self, at: float, code: int, tail: str) -> None:
         """Complete the report. ``code`` is negative for a signal; ``tail`` is the rank's last output."""
         self.read_board()
         if code == 0 and self.report.error is not None and self.report.error.type == NestedLauncher.__name__:
@@ -139,8 +137,6 @@ class WatchedRank:
         if code != 0:
             failed_at = self.report.failed_at or (at if code > 0 else self.last_words.printed_at)  # a core dump can take minutes
             self.report = replace(self.report, last_words=self.last_words.explaining(failed_at, self.report.step_at))
-            frames = evidence.frames_since(self.report.step_at or 0.0, self.report.rank)
-            self.report = replace(self.report, unrepeated=unrepeated_work(self.shm, self.report, frames))
 
 
 def _read_optional(file: Path, kind: type) -> Any:

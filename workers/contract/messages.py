@@ -220,7 +220,7 @@ class RankReport:
     error: ErrorReport | None = None
     nonfinite: tuple[tuple[str, int], ...] = ()  # (metric, first step at which it was NaN or infinite)
     nonfinite_since: int | None = None  # first step of the current series of at least 3 such reports
-    unrepeated: Identifier | None = None  # work after ``run.step()`` that may have been interrupted, as "train.py:16"
+    unrepeated: Identifier | None = None  # only agents of release 0.2 and earlier set it
     oom_killed: str | None = None  # evidence that the kernel killed it for its memory, for messages
     disk_full: str | None = None  # the full disk when it failed, for messages
     tail: str = ""  # last log lines, unless it exited with code 0

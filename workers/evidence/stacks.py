@@ -68,7 +68,6 @@ class Evidence:
     asked_at: float | None = None
     stacks: tuple[RankStacks, ...] = ()
     _in_progress: float | None = None
-    _taken_at: float = 0.0  # Unix time
 
     async def gather(self, asked_at: float, pids: dict[int, int], shm: Path) -> None:
         """Take stacks, once per request."""
@@ -78,12 +77,7 @@ class Evidence:
         taken: tuple[RankStacks, ...] = ()
         with contextlib.suppress(Exception):
             taken = await asyncio.wait_for(asyncio.to_thread(take_stacks, pids, shm), STACKS_S + WATCH_S + 2 * ANSWER_S)
-        self.asked_at, self.stacks, self._taken_at = asked_at, taken, time.time()
-
-    def frames_since(self, at: float, rank: int) -> tuple[str, ...] | None:
-        """Return the stack of a rank if it was taken after ``at`` (Unix time); else None."""
-        frames = next((s.own.frames for s in self.stacks if s.rank == rank), ())
-        return frames if frames and self._taken_at > at else None
+        self.asked_at, self.stacks = asked_at, taken
 
 
 def take_stacks(pids: dict[int, int], shm: Path | None = None) -> tuple[RankStacks, ...]:

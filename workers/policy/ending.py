@@ -43,7 +43,7 @@ def finish(group: Group, seen: Observation, now: float) -> Decision:
         group = group.say(now, EventReason.FINISHED_WITHOUT_PROGRESS, text)
     only = group.spec.role_of(0) or "rank"
     message = f"the {only} exited with code 0" if group.spec.world_size == 1 else f"all {group.spec.world_size} ranks exited with code 0"
-    return close_group(group, now, Outcome.SUCCEEDED, Reason.COMPLETED, message + _no_step_remark(group) + _skipped_remark(group))
+    return close_group(group, now, Outcome.SUCCEEDED, Reason.COMPLETED, message + _no_step_remark(group))
 
 
 def _no_step_remark(group: Group) -> str:
@@ -57,11 +57,6 @@ def _no_step_remark(group: Group) -> str:
     ):
         return ""
     return f"; it started from step {origin.step} and made no new step"
-
-
-def _skipped_remark(group: Group) -> str:
-    """Return a remark if a failure interrupted work that was not repeated."""
-    return f"; work may be missing after {', '.join(group.skipped[-3:])}; see the event WorkSkipped" if group.skipped else ""
 
 
 def _unsaved(group: Group, now: float, why: str) -> Group:

@@ -182,7 +182,6 @@ class VerificationState:
     resumes: tuple[ResumeResult, ...] = ()
     obstacle: str = ""  # why the newest resume repeats no step on purpose
     differing_step: int | None = None  # the held step, after a resume has differed
-    interrupted: tuple[int, int, str] | None = None  # (step, rank, place) of work that is skipped if that step is not repeated after all
 
     @property
     def is_pending(self) -> bool:
@@ -213,7 +212,6 @@ class Group:
     nonfinite: tuple[str, ...] = ()  # metrics of this generation that an event reported as NaN or infinite
     roll_back: int | None = None  # metrics were NaN or infinite from this step on, so restore an earlier state
     stacks_asked_at: float | None = None  # when the stacks of silent ranks were requested
-    skipped: tuple[str, ...] = ()  # work that a restart did not repeat, as "step 20 (train.py:16)"
     doubts: tuple[str, ...] = ()  # reasons of this attempt's warnings about every resume
     pauses: tuple[str, ...] = ()  # places whose long pauses were reported
     not_before: float | None = None  # earliest next start, after repeated failures

@@ -23,7 +23,6 @@ from workers.policy.repeating import plan_repeat
 from workers.policy.verdict import Verdict
 from workers.policy.verification import begin_resume, complete_incidents, judge_resume
 
-KEPT_SKIPPED = 20
 STORAGE_S = 60.0  # wait this long for storage that does not respond or cannot read a checkpoint
 
 
@@ -154,28 +153,10 @@ def stage(group: Group, seen: Observation, now: float) -> Turn:
     return Decision(group, (StageCheckpoint(url),), "ReadingCheckpoint", now + REPEAT_S)
 
 
-def _report_skipped(group: Group, now: float, restore: RestoreOrder) -> Group:
-    """Record an event if a rank was interrupted in work after the restored step. It counts as done."""
-    ranks = [r for r in group.ranks if r.generation == group.generation]
-    works = [*((r.step, r.rank, r.unrepeated) for r in ranks if r.unrepeated), group.verification.interrupted]
-    cut = next((work for work in works if work and work[0] == restore.reached_step), None)
-    group = group.with_verification(interrupted=cut if restore.newest_step else None)
-    if cut is None or restore.newest_step:
-        return group
-    _, rank, place = cut
-    where = f"step {restore.step} ({place})"
-    text = (
-        f"rank {rank} was interrupted after step {restore.step}, probably in the work at {place}. This work is not repeated,"
-        " because it comes after run.step(). Make run.step() the last line of the loop,"
-        " and move the work at the end of an epoch before it"
-    )
-    return replace(group, skipped=(*group.skipped, where)[-KEPT_SKIPPED:]).say(now, EventReason.WORK_SKIPPED, text, rank)
-
-
 def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOrder) -> Group:
     group = complete_incidents(judge_resume(group, seen, now, is_over=True))
     group, restore = plan_repeat(group, seen, restore, now)
-    group = _report_skipped(report_gone(group, seen, now, restore), now, restore)
+    group = report_gone(group, seen, now, restore)
     recovery = group.recovery
     if recovery is not None:
         if recovery.incident.last_step is not None and group.counted_step is None:  # else the script reports no steps, and restores nothing

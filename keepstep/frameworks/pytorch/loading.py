@@ -25,6 +25,7 @@ class Position(Protocol):
     def __len__(self) -> int: ...
     def remaining(self) -> tuple[int, range]: ...
     def samples(self, epoch: int, number: int) -> Any: ...
+    def repeat_epochs(self, epoch: Iterable[Any]) -> Iterator[Any]: ...
     def counted(self, batches: Iterable[Any]) -> Iterator[Any]: ...
 
 
@@ -54,8 +55,7 @@ class Loader:
 
     def forever(self) -> Iterator[Any]:
         """Yield batches without end, starting at the current position."""
-        while True:
-            yield from self
+        return self._position.repeat_epochs(self)
 
 
 class _BatchSampler:

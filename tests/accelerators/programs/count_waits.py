@@ -24,18 +24,19 @@ data = keepstep.data.Batches(samples, batch_size=2 * run.world_size)
 average = {"weight": layers[0].weight.detach().clone()}
 run.restore(model=model, optimizer=optimizer, scheduler=scheduler, data=data, average=average)
 waits, before = {}, count("syncs")
+batches = data.forever()
 while run.steps < int(sys.argv[1]):
-    for batch in data:
-        updates = run.steps % 2
-        with contextlib.nullcontext() if updates else model.no_sync():
-            loss = model(batch).square().mean()
-            loss.backward()
-        if updates:
-            optimizer.step()
-            optimizer.zero_grad()
-            scheduler.step()
-            average["weight"].lerp_(layers[0].weight.detach(), 0.1)
-        run.step(loss=loss, half=loss.bfloat16(), rate=scheduler.get_last_lr()[0])
-        waits[run.steps], before = count("syncs") - before, count("syncs")
+    batch = next(batches)
+    updates = run.steps % 2
+    with contextlib.nullcontext() if updates else model.no_sync():
+        loss = model(batch).square().mean()
+        loss.backward()
+    if updates:
+        optimizer.step()
+        optimizer.zero_grad()
+        scheduler.step()
+        average["weight"].lerp_(layers[0].weight.detach(), 0.1)
+    run.step(loss=loss, half=loss.bfloat16(), rate=scheduler.get_last_lr()[0])
+    waits[run.steps], before = count("syncs") - before, count("syncs")
 print("waited=", *(step for step, number in waits.items() if number))
 print("communication=", StatusPage.open(Path(os.environ["KEEPSTEP_SHM"], f"board-{run.rank}")).read().times.communication)

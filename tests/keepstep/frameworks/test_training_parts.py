@@ -31,8 +31,8 @@ def test_ranks_that_are_adrift_in_a_window_keep_a_step_in_common(warm: Warm, shm
 @pytest.mark.parametrize("loader", ["stateful", "workers"])
 def test_three_epochs_with_kills_train_on_each_sample_as_often_as_without(warm: Warm, shm: Path, loader: str) -> None:
     """Kills in the middle of an epoch, at its end and at the first step of the next; prefetched batches do not count."""
-    steps, kills = (33, [7, 11, 12]) if loader == "stateful" else (18, [2, 6, 7])
-    (straight,) = broken_and_uninterrupted(warm, shm, 1, steps, f"train_parts.py STEPS micro {loader}", {kill: kill for kill in kills})
+    steps, kills = (33, {7: 7, 11: 10, 12: 12}) if loader == "stateful" else (18, {2: 2, 6: 6, 7: 7})
+    (straight,) = broken_and_uninterrupted(warm, shm, 1, steps, f"train_parts.py STEPS micro {loader}", kills)
     samples = [json.loads(rest.split("samples=")[1]) for key, rest in straight.items() if key.startswith("step=")]
     per_epoch = steps // 3
     for epoch in range(3):

@@ -13,7 +13,6 @@ import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from keepstep.data import Batches
-from keepstep.rank.loops import Epochs, find_epochs
 from keepstep.run import Run
 from keepstep.snapshot.slots import holdings, pinned_steps
 from orchestrator.core.studies.resume import pauses
@@ -79,6 +78,8 @@ def test_a_script_that_asks_once_per_epoch_stops_after_its_validation(shm: Path)
             run.step()
         list(held_out)
     assert (run.steps, note_texts(shm, "StateChanged")) == (9, "")
+    run._session.finish()
+    assert newest(shm) == 8  # it might have asked before its validation
 
 
 def test_a_last_validation_does_not_cost_the_last_step(shm: Path) -> None:
@@ -112,7 +113,7 @@ def test_a_resume_after_the_last_batch_of_a_stream_is_named(shm: Path, resumes_a
 
     def train(run: Run, last: int) -> None:
         run.restore(data=(data := StatefulDataLoader(Stream())))
-        while True:
+        for _ in range(run.steps // 3, 3):
             for _batch in data:
                 run.step()
                 if run.steps == last:
@@ -127,39 +128,19 @@ def test_a_resume_after_the_last_batch_of_a_stream_is_named(shm: Path, resumes_a
 def test_epochs_of_one_step_get_snapshots_and_a_warning(shm: Path) -> None:
     break_off(lambda: epochs(plain_run(shm), 3, batch_size=6))
     assert newest(shm) == 3
-    assert "Each step is a whole epoch" in note_texts(shm, "StateChanged")
+    assert "a restart can skip it" in note_texts(shm, "WorkSkipped")
 
 
-@pytest.mark.parametrize(("resumes_after", "warns"), [(2, False), (3, True)])
-def test_without_a_known_source_the_skipped_work_is_named(shm: Path, resumes_after: int, warns: bool) -> None:
-    def train(run: Run, last: int) -> None:
-        run.restore()
-        for _ in range(run.steps // 3, 2):
-            for _index in range(run.steps % 3, 3):
-                run.step()
-                if run.steps == last:
-                    return
-            np.save(shm / "evaluation", 1)
+@pytest.mark.parametrize("kind", [Batches, StatefulDataLoader])
+def test_the_first_step_after_a_restart_may_end_an_epoch(shm: Path, kind: Any) -> None:
+    def train(run: Run) -> None:
+        run.restore(data=(data := kind(torch.arange(6), 2)))
+        for _ in data:
+            run.step()
 
-    train(plain_run(shm), resumes_after)
-    train(resumed_run(shm, resumes_after), 6)
-    assert ("was skipped" in note_texts(shm, "StateChanged")) is warns
-
-
-@pytest.mark.parametrize(
-    ("calls", "found"),
-    [
-        (
-            [("def train():\n for i in range(3):\n  step()", 3, []), ("while more:\n train()\n validate()", 2, [])],
-            Epochs(0, range(2, 4), "i", 1, range(3, 4)),
-        ),
-        ([("for e in es:\n for b in bs:\n  step()\n print(e)\n if stop:\n  break", 3, [])], None),
-        ([("for seed in seeds:\n for b in bs:\n  step()\n save()", 3, [1])], None),
-        ([("for b in bs:\n step()\nsave()", 2, [])], None),
-    ],
-)
-def test_which_loops_have_work_between_epochs(calls: list[Any], found: Epochs | None) -> None:
-    assert find_epochs(calls) == found
+    train(plain_run(shm))
+    train(resumed_run(shm, 2))
+    assert newest(shm) == 2
 
 
 def test_a_study_kills_at_the_end_of_an_epoch_if_it_can() -> None:

@@ -74,7 +74,8 @@ def forever() -> Iterator[Any]:
         yield from loader
 
 
-batches, taken = forever(), []
+batches = forever() if LOADER == "stateful" else loader.forever()
+taken = []
 while run.steps < int(STEPS):
     for micro in range(WINDOW) if CALLS == "window" else [run.steps % WINDOW]:
         samples, x, y = next(batches)

@@ -19,7 +19,8 @@ from keepstep.frameworks.pytorch.adapter import Torch
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.loops import surroundings
+from keepstep.rank.loops import read_surroundings
+from keepstep.rank.user_code import Call
 from keepstep.run import Run
 from keepstep.snapshot.tree import StateError
 from keepstep.stages.keys import StageKey, find_stage, stable_words
@@ -88,9 +89,11 @@ def test_a_command_keeps_the_words_that_existing_checkpoints_have_hashed() -> No
     assert stable_words(words) == ["out-#", "#.25", "--seed=#", *words[3:]]
 
 
-def test_both_ways_to_resume_are_one_place_and_loops_over_steps_make_no_stages() -> None:
+def test_both_ways_to_resume_are_one_place_and_loops_over_steps_make_no_stages(tmp_path: Path) -> None:
     source = "for i, (a, b) in folds:\n for s in range(run.steps, 9):\n  if c:\n   fit(c)\n  else:\n   fit()"
-    assert surroundings(source, 4) == surroundings(source, 6) == (3, {1: ["i", "a", "b"]})
+    (script := tmp_path / "train.py").write_text(source)
+    for line in (4, 6):
+        assert read_surroundings(Call(str(script), line, {}, {}))[1:] == (3, [(1, ["i", "a", "b"], set())])
 
 
 # -- in this process

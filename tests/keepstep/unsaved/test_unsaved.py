@@ -1,4 +1,4 @@
-"""Warnings name exactly the state that training changes but no snapshot holds. A restart of each script confirms the verdict."""
+"""Warnings name the state that training changes but no snapshot holds. A restart of each script confirms the verdict."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import torch
 from keepstep.protocol.notes import notes
 from keepstep.unsaved import walk
 from keepstep.unsaved.script import Script
+from tests.keepstep.disguises import disguise
 from tests.keepstep.frameworks.torch_runs import torch_run
 
 TEMPLATE = """
@@ -192,16 +193,16 @@ CASES: dict[str, tuple[list[str], dict[str, str]]] = {
         {"setup": "parts['draw'] = draw = random.Random(1); main = torch.default_generator", "body": "train(scale=draw.random())"},
     ),
     "counter on a module": (["net[3].calls"], {"setup": WARMS % "self.calls += 1; return x * self.calls"}),
-    "buffer that is not persistent": (
-        ["net[3].center"],
-        {"setup": WARMS % "self.center.lerp_(self.last.mean(0), 0.5); return x - self.center"},
-    ),
-    "pointer into a ring buffer": (
-        ["slot"],
+    "best score": (
+        ["best"],
         {
-            "setup": "parts['ring'] = ring = torch.ones(7); slot = 0; result = ring.tolist",
-            "body": "ring[slot] = train(scale=ring.sum().item()); slot = (slot + 2) % 7",
+            "setup": "best = 0.0; result = lambda: best",
+            "body": "score = (0.2, 0.9, 0.3)[min(run.steps, 2)]\nif score > best:\n    best = score",
         },
+    ),
+    "a plain loop before this stage": (
+        [],
+        {"setup": "probe = nn.Linear(3, 1); early = torch.optim.Adam(probe.parameters()); probe(rows).sum().backward(); early.step()"},
     ),
     "scratch on a module": ([], {"setup": WARMS % "return x"}),
     "counter": (["global_step"], {"setup": "global_step = 0; result = lambda: global_step", "body": "train(); global_step += 1"}),
@@ -225,8 +226,14 @@ CASES: dict[str, tuple[list[str], dict[str, str]]] = {
     ),
     "plain loader": (["loader"], {"setup": LOADER, "loop": "for i, x in enumerate(loader)", "body": "train(x)"}),
     "its iterator": (["stream"], {"setup": LOADER + "stream = itertools.cycle(loader)", "body": "train(next(stream))"}),
-    "list of batches": (["chunks"], {"setup": "chunks = rows.split(4)", "loop": "for x in chunks", "body": "train(x)"}),
-    "a loop that finds its place": ([], {"setup": "chunks = rows.split(4)", "loop": "for x in chunks[run.steps:]", "body": "train(x)"}),
+    "behind a progress bar": (
+        ["bar"],
+        {"setup": LOADER + "import tqdm; bar = tqdm.tqdm(loader)", "loop": "for x in bar", "body": "train(x)"},
+    ),
+    "a loop that finds its place": (
+        [],
+        {"setup": LOADER, "loop": "for x in itertools.islice(loader, run.steps, None)", "body": "train(x)"},
+    ),
     "forgotten Batches": (["data"], {"setup": "data = Batches(rows, 4); stream = data.forever()", "body": "train(next(stream))"}),
     "saved Batches": (
         [],
@@ -263,6 +270,15 @@ def test_a_warning_comes_exactly_if_a_restart_differs(shm: Path, tmp_path: Path,
     assert (execute(shm, script, 5, restored=3) == execute(shm, script, 5)) == (not expected)
     assert named(shm) == expected
     assert "Could not check" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("case", [pytest.param(case, marks=pytest.mark.slow if case in FAST else pytest.mark.exhaustive) for case in CASES])
+def test_names_and_installation_change_no_warning(shm: Path, tmp_path: Path, case: str) -> None:
+    expected, pieces = CASES[case]
+    script = written(tmp_path, **pieces)
+    script.write_text(script.read_text().replace("run.", "job.").replace("torch.manual_seed(0)", "job = run; torch.manual_seed(0)"))
+    runpy.run_path(str(disguise(script, tmp_path)), {"run": torch_run(shm), "LAST": 3}, "__main__")
+    assert len(named(shm)) == len(expected)
 
 
 def test_a_warning_gives_the_remedy_by_the_second_step(shm: Path, tmp_path: Path) -> None:
@@ -314,5 +330,5 @@ def test_a_look_keeps_no_tensor_alive(shm: Path) -> None:
 )
 def test_what_a_loop_carries(body: str, carried: set[str]) -> None:
     script = Script()
-    script.add(f"while True:\n    {body}\n    run.step()", [3 + body.count("\n")])
+    script.add(f"while True:\n    {body}\n    run.step()", [3 + body.count("\n")], {})
     assert script.carried == carried

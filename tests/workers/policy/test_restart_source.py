@@ -21,8 +21,6 @@ from tests.workers.make import (
     idle,
     launch,
     look,
-    rank,
-    recovery,
     said,
     short,
     spec,
@@ -288,16 +286,3 @@ def test_a_checkpoint_that_fails_to_read_is_marked_damaged() -> None:
     group_ = decide_group(group(Stage.LOCATING), seen, NOW).group
     assert {c.url: c.problem for c in group_.checks} == {found(36).url: "truncated", found(30).url: "flipped"}
     assert group_.damaged == {found(36).url, found(30).url}
-
-
-@pytest.mark.parametrize(
-    ("step", "place", "warned"), [(40, "train.py:16", True), (40, None, False), (39, "train.py:16", False), (41, "train.py:16", False)]
-)
-def test_skipped_work_is_reported_even_after_a_success(step: int, place: str | None, warned: bool) -> None:
-    """Only where the restart goes on right after the step that the work followed."""
-    died = (rank(0, step=step, unrepeated=place), rank(1, step=40))
-    after = decide_group(group(Stage.LOCATING, ranks=died, recovery=recovery()), with_memory((40,), (40,)), NOW).group
-    assert [(e.reason, e.rank) for e in after.events] == ([("WorkSkipped", 0)] if warned else [])
-    ends = decide_group(replace(after, stage=Stage.FINISHING), idle(fenced=GENERATION + 1), NOW).group
-    assert ends.message.startswith("all 2 ranks exited with code 0")
-    assert ("work may be missing after step 40 (train.py:16)" in ends.message) is warned

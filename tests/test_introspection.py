@@ -1,0 +1,49 @@
+"""Only the listed files read frames, source, bytecode or the heap. Such reading yields guesses, so the first list must not grow."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+READS = re.compile(
+    r"\._getframe\(|\._current_frames\(|\bcurrentframe\(|\binspect\.(stack|trace|getsource\w*|getclosurevars)\("
+    r"|\b(f_(back|code|globals|locals|lasti|lineno)|(tb|gi|cr)_frame|__code__|co_(code|consts|names))\b"
+    r"|\bgc\.get_(objects|referents|referrers)\b|\buser_frames\("
+    r"|^ *(import|from) (ast|dis|linecache|symtable|tokenize|traceback)\b",
+    re.MULTILINE,
+)
+READ_A_JOB = {
+    "keepstep/client/guesses.py",
+    "keepstep/frameworks/attributes/allowlist.py",
+    "keepstep/frameworks/attributes/kinds.py",
+    "keepstep/frameworks/attributes/tracking.py",
+    "keepstep/frameworks/attributes/values.py",
+    "keepstep/frameworks/jax/group.py",
+    "keepstep/frameworks/pytorch/profiling.py",
+    "keepstep/frameworks/pytorch/timeouts.py",
+    "keepstep/frameworks/tensorflow/keras_input.py",
+    "keepstep/frameworks/trainers/lightning_fit.py",
+    "keepstep/keras.py",
+    "keepstep/launcher/cold_start.py",
+    "keepstep/launcher/import_order.py",
+    "keepstep/launcher/side_effects.py",
+    "keepstep/launcher/warm_imports.py",
+    "keepstep/position/feed.py",
+    "keepstep/position/memory.py",
+    "keepstep/position/signs.py",
+    "keepstep/rank/loops.py",
+    "keepstep/rank/user_code.py",
+    "keepstep/unsaved/script.py",
+    "keepstep/unsaved/walk.py",
+    "workers/evidence/stacks.py",
+}
+SHOW_STACKS = {"keepstep/rank/errors.py", "keepstep/rank/program.py"}
+READ_OUR_SOURCE = {"keepstep/rank/crashes.py", "api/server/answers/openapi.py"}
+
+
+def test_only_the_listed_files_inspect_code() -> None:
+    files = (file for package in ("api", "keepstep", "orchestrator", "workers") for file in (ROOT / package).rglob("*.py"))
+    readers = {str(file.relative_to(ROOT)) for file in files if READS.search(file.read_text())}
+    assert readers >= READ_OUR_SOURCE
+    assert sorted(readers - READ_A_JOB - SHOW_STACKS - READ_OUR_SOURCE) == []
