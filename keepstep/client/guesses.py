@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import ast
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from keepstep.client.commands import find_python_program, words
 from keepstep.frameworks import registry
 from keepstep.frameworks.registry import BASES
+from keepstep.launcher.import_scan import IMPORTS, ImportScan
 from keepstep.launcher.translation import find_tool
 
 OWN_MODULES = {row.module: name for name, row in BASES.items() if row.module}
@@ -47,43 +47,13 @@ def framework_of(command: Sequence[str], folder: Path) -> str:
 
 def _find_frameworks(command: Sequence[str], folder: Path, with_optional: bool) -> set[str]:
     program = find_python_program(command)
-    if program is not None and program.kind == "code":
-        imported = _imported([], folder, with_optional, program.argv[0])
-    elif program is not None and program.kind == "module":
-        imported = _imported([], folder, with_optional, f"import {program.argv[0]}.__main__")
+    script = next((folder / word for word in command if word.endswith(".py")), None)
+    if program is not None and program.kind != "script":
+        acts = ImportScan([str(folder)], with_optional).read_program(program)
+    elif script is not None and script.is_file():
+        acts = ImportScan([str(script.parent), str(folder)], with_optional).read_file(script)
     else:
-        imported = _imported([folder / word for word in command if word.endswith(".py")][:1], folder, with_optional)
-    modules = {name.partition(".")[0] for name in imported}
+        return set()
+    modules = {act.name for act in acts if act.kind in IMPORTS}
     table = OWN_MODULES if modules & OWN_MODULES.keys() else LIBRARIES
     return {table[module] for module in modules & table.keys()}
-
-
-def _imported(scripts: list[Path], folder: Path, with_optional: bool, code: str = "") -> set[str]:
-    """Return the dotted names that ``scripts`` and ``code`` import, and those that their local modules import.
-
-    ``with_optional``: also what those modules import inside a block, such as a function or a ``try``."""
-    roots, found = [folder, *(script.parent for script in scripts)], set[str]()
-    seen, sources = set(scripts), [(folder, code.encode()), *((file.parent, file.read_bytes()) for file in scripts if file.is_file())]
-    own_sources = len(sources)
-    for index, (here, source) in enumerate(sources):  # the list grows while we walk it
-        for level, parts in _imports(source, in_blocks=with_optional or index < own_sources):
-            found.update(() if level else [".".join(parts)])
-            for root in [here.joinpath(*[".."] * (level - 1))] if level else roots:
-                stems = [root.joinpath(*parts[: depth + 1]).resolve() for depth in range(len(parts))]
-                for file in {file for stem in stems for file in (Path(f"{stem}.py"), stem / "__init__.py") if file.is_file()} - seen:
-                    seen.add(file)
-                    sources.append((file.parent, file.read_bytes()))
-    return found
-
-
-def _imports(source: bytes, in_blocks: bool) -> Iterator[tuple[int, list[str]]]:
-    """Yield the number of leading dots and the parts of each imported name."""
-    try:
-        tree = ast.parse(source)
-    except (SyntaxError, ValueError):  # the job reports that, or has a newer Python
-        return
-    for node in ast.walk(tree) if in_blocks else tree.body:
-        if isinstance(node, ast.Import):
-            yield from ((0, alias.name.split(".")) for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            yield from ((node.level, [*(node.module.split(".") if node.module else ()), alias.name]) for alias in node.names)

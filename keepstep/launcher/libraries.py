@@ -16,7 +16,8 @@ from importlib.util import find_spec
 from itertools import chain, groupby
 from pathlib import Path
 
-from keepstep.launcher.cold_start import IMPORTS, READ_LATER, early_acts, own_folders, shadowed_module
+from keepstep.launcher.cold_start import READ_LATER, own_folders, shadowed_module
+from keepstep.launcher.import_scan import IMPORTS, ImportScan
 from keepstep.launcher.side_effects import in_fork, recording_reads
 from keepstep.launcher.started_device import started_device
 from keepstep.rank.program import Program
@@ -61,10 +62,11 @@ def libraries_of(program: Program, loaded: Collection[str], environment: Mapping
     found: list[str] = []
     late: list[str] = []
     folders = own_folders(program, environment)
-    acts = list(early_acts(program, folders))
+    acts = list(ImportScan(folders).read_program(program))
     if not acts and (file := _installed_module(program, known)):  # the module itself must not run here, so we take what it imports
-        found, acts = [_library(program.argv[0])], list(early_acts(Program(program.interpreter, [], "script", [str(file)]), folders))
-    for kind, name, value, _ in acts:
+        found = [_library(program.argv[0])]
+        acts = list(ImportScan(folders).read_file(file))
+    for kind, name, value, _, _ in acts:
         if kind in IMPORTS and name not in PATCH_LATER_IMPORTS:
             if _library(str(value)) in known:
                 (late if kind == "late import" else found).append(str(value))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import os
 import signal
@@ -73,3 +74,16 @@ def recording_reads() -> Iterator[dict[str, set[str]]]:
             yield read
     finally:
         sys.argv = list(sys.argv)  # with the import's changes
+
+
+def find_remembered_paths(folders: tuple[str, ...]) -> list[tuple[dict[Any, Any], Any, str]]:
+    """Find paths that modules and their objects remember, such as that of torch's compile cache. Returns (``__dict__``, name, path)."""
+    paths = [one for one in gc.get_referents(*gc.get_objects()) if type(one) is str and one.startswith(folders)]
+    holders = [one if type(one) is dict else getattr(one, "__dict__", None) for one in gc.get_referrers(*paths)]
+    return [
+        (holder, name, value)
+        for holder in holders
+        if type(holder) is dict
+        for name, value in holder.items()
+        if type(value) is str and value in paths
+    ]

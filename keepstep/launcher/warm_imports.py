@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import gc
 import os
 import pkgutil
 import sys
@@ -16,11 +15,10 @@ import tempfile
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
 
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.launcher.launcher import preload
-from keepstep.launcher.side_effects import recording_reads
+from keepstep.launcher.side_effects import find_remembered_paths, recording_reads
 from keepstep.launcher.warm_rules import THREADS
 
 # /proc/<pid>/environ shows the memory that held the environment at the last exec. This variable reserves room there for a job's marks.
@@ -51,7 +49,7 @@ class WarmImports:
         self._files = {file: _stamp(file) for file in files if isinstance(file, str) and os.path.isabs(file)}
         self._torn = any(stamp and began <= stamp[0] <= time.time_ns() for stamp in self._files.values())
         self._thread_setters = _thread_setters(libraries)
-        self._remembered_paths = _attributes_that_start_with(self._folders)
+        self._remembered_paths = find_remembered_paths(self._folders)
 
     def outdated(self) -> bool:
         """Return whether a package was installed or removed, or a loaded file has changed, since the import began."""
@@ -123,16 +121,3 @@ def _thread_setters(libraries: set[str]) -> list[tuple[str, Callable[[int], None
                 if preferred not in os.environ and (setter := getattr(library, name, None)) is not None:
                     found[ctypes.cast(setter, ctypes.c_void_p).value] = name, setter  # a library also shows those of its dependencies
     return list(found.values())
-
-
-def _attributes_that_start_with(folders: tuple[str, ...]) -> list[tuple[dict[Any, Any], Any, str]]:
-    """Find paths that modules and their objects remember, such as that of torch's compile cache. Returns (``__dict__``, name, path)."""
-    paths = [one for one in gc.get_referents(*gc.get_objects()) if type(one) is str and one.startswith(folders)]
-    holders = [one if type(one) is dict else getattr(one, "__dict__", None) for one in gc.get_referrers(*paths)]
-    return [
-        (holder, name, value)
-        for holder in holders
-        if type(holder) is dict
-        for name, value in holder.items()
-        if type(value) is str and value in paths
-    ]
