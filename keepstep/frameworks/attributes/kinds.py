@@ -60,7 +60,7 @@ def is_tool(value: Any) -> bool:
 def is_tool_type(kind: type) -> bool:
     if kind in _CSV_TYPES:
         return True
-    if package_of(kind) not in _TOOLS and any(base.__name__.endswith("Callback") for base in kind.__mro__):
+    if package_of(kind) not in _TOOLS and any(package_of(base) in _TOOLS and base.__name__.endswith("Callback") for base in kind.__mro__):
         return False  # the user's own, inside another one
     return any(package_of(base) in _TOOLS or str(base.__module__).startswith(_TOOL_MODULES) or _of_device(base) for base in kind.__mro__)
 

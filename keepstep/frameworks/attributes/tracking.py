@@ -9,7 +9,6 @@ from __future__ import annotations
 import inspect
 import math
 import os
-import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
@@ -44,11 +43,14 @@ NOT_ALLOWED = (
     "Create it before training begins, or keep a number or a string in another attribute and derive it from that"
 )
 UNRESTORED = "The saved value of {path} does not fit your script ({error}), so it starts over. Create this attribute before training begins"
+FLAG_WITHHELD = (
+    "The attribute {path} started over after the restart, because it was set together with {lost}, which cannot be saved. "
+    "Create that before training begins"
+)
 OWN_STATE = "state_dict()"  # key beside the attributes
 FILES = "files()"  # key beside the owners
 SMALL = 65536  # values; a larger attribute is left to its owner's state_dict, so that snapshots do not have it twice
 _SET_BY_KERAS = frozenset({"params", "model", "_model", "progbar"})
-_SETUP_FLAG = re.compile("init|setup|set_up|ready|started|opened|created")
 
 
 def by_class(objects: Iterable[Any]) -> dict[str, Any]:
@@ -73,6 +75,9 @@ class Attributes:
         self._known = Known({**parts, **owners})
         self._allowlist = Allowlist({package_of(type(owner)) for owner in owners.values()} - TRAINERS - KERAS - {"torch", "keepstep"})
         self._owners: dict[str, Fields] = {}
+        self._flags: dict[str, set[Any]] = {}  # by path of an object: its attributes that training had set to True at the last snapshot
+        self._guards: dict[str, dict[Any, set[Any]]] = {}  # by that path and a lost attribute: the flags that were set together with it
+        self._withheld: list[tuple[Fields, str, Any, Any]] = []  # object, its path, flag, lost attribute
         watcher = Watcher(self._known, self._allowlist)
         for name, owner in owners.items():
             for key, each, managed in _holders(name, owner):
@@ -107,6 +112,7 @@ class Attributes:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the attributes that changed since training began, by owner. Warn about those that cannot be saved."""
+        self._warn_about_withheld_flags()
         saver, state = Saver(self._known, self._allowlist), {}
         for name, owner in self._owners.items():
             unsaved: dict[str, Any] = {}
@@ -146,7 +152,26 @@ class Attributes:
                         self._warn(EventReason.STATE_NOT_SAVED, f"{path}.{key}", text)
                     elif not _only_tools(now[key]):
                         unsaved[f"{path}.{key}"] = error.value if isinstance(error, Unsaved) else now[key]
+        if found:
+            self._note_guards(found, path)
         return found
+
+    def _note_guards(self, changes: dict[Any, Node], path: str) -> None:
+        """Add to each lost value the flags that may say that it is set up: those that have been True exactly as long as it exists."""
+        flags = _find_flags(changes)
+        new_flags = flags - self._flags.get(path, set())
+        earlier = self._guards.get(path, {})
+        self._flags[path] = flags
+        self._guards[path] = {key: earlier.get(key, new_flags) & flags for key, node in changes.items() if "lost" in node}
+        for key, guards in self._guards[path].items():
+            changes[key]["guards"] = [flag for flag in changes if flag in guards]
+
+    def _warn_about_withheld_flags(self) -> None:
+        """A flag that the script has set again by now was rightly withheld."""
+        while self._withheld:
+            parent, path, flag, lost = self._withheld.pop()
+            if parent.fields().get(flag) is not True:
+                self._warn(EventReason.STATE_NOT_SAVED, f"{path}.{flag}", FLAG_WITHHELD.format(path=f"{path}.{flag}", lost=lost))
 
     def _change(self, watch: Watch | None, value: Any, path: str, saver: Saver, unsaved: dict[str, Any]) -> Node | None:
         if watch is not None and type(value) in SCALARS and not watch.dirty and same(value, watch.value):
@@ -185,11 +210,12 @@ class Attributes:
     def _restore(self, parent: Fields, changes: dict[Any, Node], path: str, loader: Loader, resets: bool) -> None:
         """``resets``: undo what hooks that ran again have done to numbers that training had left alone."""
         now = parent.fields()
-        # A flag must not claim that a file or a tracker is set up when it is not.
-        not_set_up = any("lost" in node and now.get(key) is None for key, node in changes.items())
+        withheld = _find_guards(changes, now)
+        self._withheld += [(parent, path, flag, lost) for flag, lost in withheld.items()]
+        self._flags[path] = _find_flags(changes) - withheld.keys()
         for key in parent.watches | changes:
             watch, node, inner = parent.watches.get(key), changes.get(key, {}), f"{path}.{key}"
-            if "lost" in node or (not_set_up and node.get("value") is True and _SETUP_FLAG.search(str(key))):
+            if "lost" in node or key in withheld:
                 continue
             try:
                 if node and not parent.may_restore(key):
@@ -222,6 +248,17 @@ class Attributes:
         if watch is not None and type(watch.value) in SCALARS:
             watch.dirty = True
         return loader.load(node, path)
+
+
+def _find_flags(changes: dict[Any, Node]) -> set[Any]:
+    return {key for key, node in changes.items() if node.get("value") is True}
+
+
+def _find_guards(changes: dict[Any, Node], now: dict[Any, Any]) -> dict[Any, Any]:
+    """Return the flags that could claim that a file or a tracker is set up when it is not, each with that attribute."""
+    flags = _find_flags(changes)
+    missing = [key for key, node in changes.items() if "lost" in node and now.get(key) is None]
+    return {flag: key for key in missing for flag in flags if flag in changes[key].get("guards", flags)}  # release 0.2 saved no guards
 
 
 def _holders(name: str, owner: Any) -> Iterator[tuple[str, Any, frozenset[str]]]:

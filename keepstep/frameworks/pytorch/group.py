@@ -19,6 +19,7 @@ from keepstep.accelerators.vendors import VENDORS
 from keepstep.frameworks.pytorch.collectives import answer_questions
 from keepstep.frameworks.pytorch.counting import count_steps
 from keepstep.frameworks.pytorch.gpus import check_at_first_use
+from keepstep.frameworks.pytorch.profiling import watch_profilers
 from keepstep.frameworks.pytorch.timeouts import note_timeout
 from keepstep.patches.patch import PatchMismatch
 from keepstep.patches.pytorch import FLIGHT_RECORDER, GROUP_GUARD, MISSING_GPUS, TIMEOUTS
@@ -77,6 +78,7 @@ def _install_hooks() -> None:
     except PatchMismatch as error:
         GROUP_GUARD.report_failure(error)
     count_steps()
+    watch_profilers()
 
 
 _install_hooks()

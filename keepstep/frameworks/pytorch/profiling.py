@@ -5,9 +5,9 @@ The process crashes if two profilers run at once, or if one thread stops the pro
 
 from __future__ import annotations
 
-import gc
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -18,6 +18,7 @@ import torch
 from keepstep.patches.pytorch import PROFILER
 
 WAIT_S = 30.0  # for our trace to end; limited, because training may depend on the thread that waits
+_script_profilers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()  # by id
 
 
 class _OurProfiler(torch.profiler.profile):  # type: ignore[misc]
@@ -39,7 +40,7 @@ def profiled(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
 
     try:
         with _precede_profilers(make_way):  # first, so that no thread starts a profiler between the check and ours
-            if _script_has_profiler():
+            if torch.autograd.profiler._is_profiler_enabled or _script_profilers:
                 raise RuntimeError("the script has its own profiler, and PyTorch allows only one. Use its trace, or remove it")
             with _OurProfiler() as profiler:
                 yield
@@ -64,9 +65,14 @@ def _precede_profilers(make_way: Callable[[], None]) -> ExitStack:
         return hooks.pop_all()
 
 
-def _script_has_profiler() -> bool:
-    """Return whether one runs in this thread or in another, or exists and may be waiting for its schedule."""
-    if torch.autograd.profiler._is_profiler_enabled:
-        return True
-    profilers = torch.profiler.profile, getattr(sys.modules.get("torch.autograd.profiler_legacy"), "profile", ())
-    return any(kind is not _OurProfiler and issubclass(kind, profilers) for kind in map(type, gc.get_objects()))
+def watch_profilers() -> None:
+    """Note each profiler that the script creates. PyTorch does not show one that warms up, or a legacy one."""
+
+    def create(original: Any, profiler: Any, /, *args: Any, **options: Any) -> None:
+        original(profiler, *args, **options)
+        if not isinstance(profiler, _OurProfiler):
+            _script_profilers[id(profiler)] = profiler
+
+    PROFILER.wrap(torch.profiler.profile, __init__=create)
+    if legacy := getattr(sys.modules.get("torch.autograd.profiler_legacy"), "profile", None):
+        PROFILER.wrap(legacy, __init__=create)

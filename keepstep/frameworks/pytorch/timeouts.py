@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-import traceback
+import sys
 import weakref
 from datetime import timedelta
 from typing import Any
@@ -19,7 +19,7 @@ import torch.distributed as dist
 from keepstep.patches.pytorch import TIMEOUTS
 
 NEVER = timedelta(days=7)  # in milliseconds, it still fits into 32 bits
-TRAINERS = ("transformers.", "deepspeed.")  # they pass their own copy of PyTorch's default; Lightning passes the original
+TRAINERS = ("transformers", "deepspeed")  # they pass their own copy of PyTorch's default; Lightning passes the original
 _chosen: weakref.WeakSet[Any] = weakref.WeakSet()  # groups whose timeout the user has set
 
 
@@ -31,8 +31,7 @@ def note_timeout(group: Any, timeout: timedelta | None) -> None:
     """Remember whether the user has chosen the timeout. Call it while the group is created."""
     if not isinstance(group, dist.ProcessGroup):  # this rank is not a member
         return
-    callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
-    of_trainer = timeout == dist.constants.default_pg_timeout and any(name.startswith(TRAINERS) for name in callers)
+    of_trainer = timeout == dist.constants.default_pg_timeout and any(name in sys.modules for name in TRAINERS)
     if not of_trainer and not any(timeout is default for default in _defaults()):
         _chosen.add(group)
 

@@ -35,14 +35,6 @@ from keepstep.snapshot.tree import is_torch
 _MODEL_PATHS = ("best_model_path", "kth_best_model_path", "last_model_path")  # in the state of a ModelCheckpoint
 
 
-def _loads_elsewhere(owner: Any) -> bool:
-    """Whether ``on_load_checkpoint`` is the user's, and uses none of the owner's attributes, which we save."""
-    hook = owner.on_load_checkpoint
-    if hook.__module__.startswith(("lightning.", "pytorch_lightning.")):
-        return False
-    return not vars(owner).keys() & set(getattr(getattr(hook, "__code__", None), "co_names", ()))
-
-
 def _confine_checkpoint(callback: Any, name: str) -> str:
     """Return the path of a checkpoint in the folder of a ModelCheckpoint, whatever ``name`` is. Lightning loads and deletes that file."""
     inside = os.path.normpath(f"/{name}").lstrip("/").replace("::", "_")  # fsspec would read a chain of URLs
@@ -77,8 +69,6 @@ class SnapshotFit(Training):
         self._configured: list[Any] = []  # the schedulers from configure_optimizers
         self._start_epoch = self.loop.on_advance_start  # without our wrapper
         self._wrap_loops()
-        for owner in filter(_loads_elsewhere, (module, *trainer.callbacks)):
-            self.warn(f"what {type(owner).__name__}.on_load_checkpoint loads", "Keep it in an attribute or in a callback's state_dict")
         if trainer.reload_dataloaders_every_n_epochs:
             self.warn("the loaders of reload_dataloaders_every_n_epochs", "Build them from the number of the epoch alone")
 

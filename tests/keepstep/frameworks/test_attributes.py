@@ -174,16 +174,22 @@ def test_constants_parts_and_tools_are_neither_saved_nor_named(tool: object) -> 
     model(torch.randn(4, 2))
     assert tracked.snapshot() == {}
     two.best, one.file = 2, tool
-    assert tracked.snapshot() == {"Callback": {"file": {"lost": True}}, "Callback#2": {"best": {"value": 2}}}
+    assert tracked.snapshot() == {"Callback": {"file": {"lost": True, "guards": []}}, "Callback#2": {"best": {"value": 2}}}
     assert not tracked.warnings
 
 
 def test_a_flag_does_not_claim_that_a_lost_file_is_open() -> None:
-    before, after = (Callback(file=None, is_ready=False, improved=False) for _ in range(2))
+    before, after = (Callback(file=None, started=False, armed=False, improved=False, ready=False) for _ in range(2))
     tracked = Tracked(before)
-    before.file, before.is_ready, before.improved = sys.stdout, True, True
-    Tracked(after).attributes.load_state_dict(tracked.snapshot())
-    assert (after.is_ready, after.improved) == (False, True)
+    for changes in ({"started": True}, {"file": sys.stdout, "armed": True, "improved": True}, {"ready": True}):
+        vars(before).update(changes)
+        state = tracked.snapshot()
+    restored = Tracked(after)
+    restored.attributes.load_state_dict(state)
+    assert (after.started, after.armed, after.ready) == (True, False, True)
+    vars(after).update(file=sys.stdout, armed=True)
+    assert restored.snapshot()["Callback"]["file"]["guards"] == ["armed"]
+    assert list(restored.warnings) == ["Callback.improved"]
 
 
 @pytest.mark.parametrize(
