@@ -110,7 +110,7 @@ class EventReason(StrEnum):
     # Checkpoints
     CHECKPOINT_COMMITTED = "CheckpointCommitted"  # a checkpoint is complete in storage
     CHECKPOINT_FAILED = "CheckpointFailed"  # a checkpoint was not written to storage, or not copied to other nodes
-    RESTORE_TESTED = "RestoreTested"  # a checkpoint was loaded as a test, and equals its snapshot
+    RESTORE_TESTED = "RestoreTested"  # a checkpoint was read as a test, and equals its snapshot
     CHECKPOINT_UNVERIFIED = "CheckpointUnverified"  # a restore test or a drill's check failed, or could not run
     RETENTION_FAILED = "RetentionFailed"  # old checkpoints could not be deleted
     SNAPSHOTS_DEGRADED = "SnapshotsDegraded"  # snapshots are missing, or they or their parity lack memory or time. Failures cost more

@@ -37,7 +37,6 @@ from keepstep.patches.python import RUN_MODULE
 from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
-    CheckRestore,
     Crashed,
     Exited,
     Forked,
@@ -48,7 +47,6 @@ from keepstep.protocol.messages import (
     Order,
     Ready,
     Report,
-    RestoreCheckEnded,
     StartRank,
     StoreEnded,
     StoreOpened,
@@ -77,8 +75,8 @@ class Standby:
 class Child:
     """The task of a forked process. ``serve`` returns it in the child only."""
 
-    task: StartRank | Standby | OpenStore | CheckRestore
-    fd: int  # rank: log pipe; standby: socket for its order; store: pipe for its port; else -1
+    task: StartRank | Standby | OpenStore
+    fd: int  # rank: log pipe; standby: socket for its order; store: pipe for its port
 
 
 @dataclass
@@ -89,7 +87,6 @@ class Launcher:
     ranks: dict[int, int] = field(default_factory=dict)  # pid -> rank
     standbys: dict[int, socket.socket] = field(default_factory=dict)  # pid -> socket for the order to become a rank
     stores: dict[int, int] = field(default_factory=dict)  # pid -> generation
-    restore_tests: set[int] = field(default_factory=set)  # pids
     terminations: dict[int, Termination] = field(default_factory=dict)  # by rank pid, until all its processes have ended
 
     def serve(self) -> Child | None:
@@ -138,8 +135,6 @@ class Launcher:
                 return self.fork_rank(order, fds[0])
             case OpenStore():
                 return self.fork_store(order)
-            case CheckRestore():
-                return self.fork_restore_test(order)
             case Terminate(spared):
                 self.terminations = {pid: Termination(pid) for pid, rank in self.ranks.items() if rank not in spared} | self.terminations
                 self.terminate()
@@ -208,17 +203,9 @@ class Launcher:
         self.report(StoreOpened(order.generation, port))
         return None
 
-    def fork_restore_test(self, order: CheckRestore) -> Child | None:
-        pid = os.fork()
-        if pid == 0:
-            self.close_standby_sockets()
-            return Child(order, -1)
-        self.restore_tests.add(pid)
-        return None
-
     def reap(self) -> None:
-        """Reap all children that ended, including adopted orphans. Kill stopped ones that the agent waits for: standbys, stores and restore
-        tests. A stopped rank is a hang, which the coordinator handles."""
+        """Reap all children that ended, including adopted orphans. Kill stopped ones that the agent waits for: standbys and stores.
+        A stopped rank is a hang, which the coordinator handles."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
@@ -227,7 +214,7 @@ class Launcher:
             if pid == 0:
                 return
             if os.WIFSTOPPED(status):
-                if pid in self.stores or pid in self.standbys or pid in self.restore_tests:
+                if pid in self.stores or pid in self.standbys:
                     os.kill(pid, signal.SIGKILL)
                 continue
             code = os.waitstatus_to_exitcode(status)
@@ -237,9 +224,6 @@ class Launcher:
                 self.end_rank(pid, code)
             if pid in self.standbys:
                 self.standbys.pop(pid).close()
-            if pid in self.restore_tests:
-                self.restore_tests.remove(pid)
-                self.report(RestoreCheckEnded())
             generation = self.stores.pop(pid, None)
             if generation is not None:
                 self.report(StoreEnded(generation))
@@ -254,7 +238,7 @@ class Launcher:
     def terminate(self) -> None:
         """Continue the termination of ranks that got SIGTERM."""
         orphans: dict[int, list[int]] = {pid: [] for pid in self.terminations}
-        for pid in set(children()) - {*self.ranks, *self.standbys, *self.stores, *self.restore_tests}:
+        for pid in set(children()) - {*self.ranks, *self.standbys, *self.stores}:
             orphans.setdefault(self.root_of(pid), []).append(pid)
         for pid, termination in list(self.terminations.items()):
             if not termination.advance(orphans[pid]):
@@ -365,7 +349,7 @@ def run_launcher(link_fd: int, config_file: Path, careful: bool = False) -> None
     except Exception as error:  # those of the script never get here
         if isinstance(child.task, OpenStore):
             _leave_error(config, error, is_crash(error))
-        elif not isinstance(child.task, CheckRestore):
+        else:
             report_crash(error)
         raise
 
@@ -445,7 +429,3 @@ def _run_child(child: Child, config: LauncherConfig, cold: str | None) -> None:
 
             os.setsid()
             serve_store(child.task, Path(config.shm), child.fd)
-        case CheckRestore():
-            from keepstep.launcher.restore_test import run_restore_test
-
-            run_restore_test(Path(config.shm), child.task)

@@ -61,13 +61,6 @@ class OpenStore(Order):
 
 
 @dataclass(frozen=True)
-class CheckRestore(Order):
-    """Test the trees of a checkpoint in ``NodeFiles.restore_trees``, for at most ``limit_s`` seconds."""
-
-    limit_s: int
-
-
-@dataclass(frozen=True)
 class Terminate(Order):
     """Send SIGTERM to all ranks except ``spared``."""
 
@@ -126,18 +119,6 @@ class StoreOpened(Report):
 @dataclass(frozen=True)
 class StoreEnded(Report):
     generation: int
-
-
-@dataclass(frozen=True)
-class RestoreCheckEnded(Report):
-    """The child has exited. Unless it was killed, it has left a RestoreChecked in shared memory."""
-
-
-@dataclass(frozen=True)
-class RestoreChecked(Message):
-    """``problem``: why a restart would fail."""
-
-    problem: str | None
 
 
 @dataclass(frozen=True)

@@ -49,10 +49,6 @@ class NodeFiles:
         """A folder with a checkpoint from storage, for a restart."""
         return self.shm / f"staged-{checkpoint}"
 
-    def restore_trees(self) -> Path:
-        """The descriptions that a restore test has read from storage."""
-        return self.shm / "trial-trees.json"
-
     def trace(self, rank: int) -> Path:
         """A link to the folder for a profile. The folder is on disk, because snapshots need the shared memory."""
         return self.shm / f"trace-{rank}"
@@ -74,9 +70,6 @@ class NodeFiles:
     def launcher_error(self) -> Path:
         """The exception that ended the launcher or a rendezvous store."""
         return self.shm / "launcher-error.json"
-
-    def restore_result(self) -> Path:
-        return self.shm / "trial.json"
 
     # Written by ranks
 

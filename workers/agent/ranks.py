@@ -114,7 +114,7 @@ class Ranks:
         self.stores = RendezvousStores(self._link.send)
         self._uses_own_store = False  # this launcher serves the generation's store
         self._killed: dict[int, asyncio.Future[list[int]]] = {}
-        self.restore_tester = RestoreTester(shm, self._link.send)
+        self.restore_tester = RestoreTester(shm)
         self.evidence = Evidence()  # of this generation
         self.master_port, self.peer_ports = ReservedPorts(), ReservedPorts()
         self.own_children: frozenset[int] | None = None  # children outside the launcher's tree; None: this process adopts no orphans
@@ -165,8 +165,6 @@ class Ranks:
             case messages.StoreOpened(generation, port):
                 self._failed_stores = 0
                 self.stores.listens(generation, port)
-            case messages.RestoreCheckEnded():
-                self.restore_tester.end()
             case messages.Killed(generation, stuck):
                 if (future := self._killed.pop(generation, None)) is not None and not future.done():
                     future.set_result(stuck)
@@ -198,7 +196,6 @@ class Ranks:
             if rank.report.ended_at is None:
                 rank.report = replace(rank.report, launcher_lost=not rank.report.signaled_by_us)
                 self._on_exited(number, rank.report.pid or 0, time.time(), -signal.SIGKILL)
-        self.restore_tester.end()
         self.stores.clear()
         for future in self._killed.values():
             future.cancel()

@@ -9,9 +9,7 @@ import threading
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from keepstep.snapshot.contents import Contents, Extent
 from keepstep.snapshot.slots import Part
@@ -20,20 +18,11 @@ from workers.checkpoint.catalog import check_ranks, contents_of, read_manifest
 from workers.checkpoint.imported import open_checkpoint
 from workers.checkpoint.pinned import PinnedPart, UnusableSnapshot, open_pinned
 
-GENERATORS = "own/random/"  # how the paths of the global random generators begin
 Slots = Mapping[int, Mapping[Part, PinnedPart]]
 
 
-@dataclass(frozen=True)
-class Tried:
-    """``compared``: the snapshots were still there. ``trees``: for ``keepstep.launcher.restore_test``, as JSON values."""
-
-    compared: bool
-    trees: list[dict[str, Any]]
-
-
-def try_share(url: str, shm: Path, step: int, ranks: Sequence[int], world_size: int, abandoned: threading.Event) -> Tried:
-    """Test the own state of ``ranks``, and the shared arrays that their node has written.
+def try_share(url: str, shm: Path, step: int, ranks: Sequence[int], world_size: int, abandoned: threading.Event) -> bool:
+    """Test the own state of ``ranks``, and the shared arrays that their node has written. Return whether the snapshots were still there.
 
     Raises StateError if a restart would fail or get other bytes, InterruptedError once ``abandoned`` is set, and the errors of storage."""
     folder = open_checkpoint(url)
@@ -41,20 +30,14 @@ def try_share(url: str, shm: Path, step: int, ranks: Sequence[int], world_size: 
     check_ranks(manifest, world_size)
     contents = contents_of(folder, manifest)
     parts = [*((rank, Part.SHARED) for rank in ranks[:1]), *((rank, Part.OWN) for rank in ranks)]
-    trees = [_described(contents, *part) for part in parts]
     with suppress(UnusableSnapshot), open_pinned(shm, ranks, step) as slots:
         for rank, part in parts:
             _compare(contents, rank, part, slots, abandoned)
-        return Tried(True, trees)
+        return True
     for rank, part in parts:
         for _ in _streamed(contents, _arrays(contents, rank, part), abandoned):
             pass
-    return Tried(False, trees)
-
-
-def _described(contents: Contents, rank: int, part: Part) -> dict[str, Any]:
-    small = {path: contents.read(at).hex() for path, at in contents.extents(rank, part).items() if path.startswith(GENERATORS)}
-    return vars(contents.tree(rank, part)) | {"arrays": small}
+    return False
 
 
 def _arrays(contents: Contents, rank: int, part: Part) -> dict[str, Extent]:

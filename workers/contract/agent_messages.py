@@ -290,11 +290,10 @@ class CheckpointFound:
 
 @dataclass(frozen=True)
 class RestoreTestResult:
-    """``problem``: why a restart from this checkpoint would fail; ``damaged``: because of wrong bytes; ``skipped``: why there was no test;
+    """``problem``: why a restart from this checkpoint would fail; ``damaged``: because of wrong bytes;
     ``compared``: the result was compared with the snapshot."""
 
     seconds: float
     problem: str | None = None
     damaged: bool = False
-    skipped: str | None = None
     compared: bool = False

@@ -163,7 +163,6 @@ def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:
     if len(trials) < len(result.trials):
         return group  # ranks restarted during the test, so the next checkpoint is tested
     problems = [f"node {index}: {trial.problem}" for index, trial in enumerate(trials) if trial.problem]
-    skipped = [f"node {index}: {trial.skipped}" for index, trial in enumerate(trials) if trial.skipped]
     group = _note(group, restores=not problems)
     if problems:
         damage = next((trial.problem for trial in trials if trial.damaged), None)
@@ -171,8 +170,6 @@ def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:
         return group.say(
             now, EventReason.CHECKPOINT_UNVERIFIED, f"step {step}: a restart from this checkpoint would fail. {'; '.join(problems)}"
         )
-    if skipped:
-        return group.say(now, EventReason.CHECKPOINT_UNVERIFIED, f"step {step}: no restore test ran. {'; '.join(skipped)}")
     found = "identical to the snapshot" if all(trial.compared for trial in trials) else "checksums match (the snapshot was gone)"
     seconds = max(trial.seconds for trial in trials)
     text = f"step {step}: read back in {seconds:.2f} s, {found}. This tests the files, not whether your script saves all that it needs"

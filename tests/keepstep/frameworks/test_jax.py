@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import threading
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -11,9 +12,9 @@ import pytest
 
 from keepstep.protocol.notes import notes
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, Group
-from tests.keepstep.restore_testing import try_restore
 from tests.keepstep.restored import read_snapshot
 from workers.checkpoint.catalog import stage
+from workers.checkpoint.trial import try_share
 from workers.checkpoint.writer import commit, write_share
 
 pytestmark = pytest.mark.slow
@@ -39,8 +40,7 @@ def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path
         assert ".params['half']" in saved.shared["state"].keys() - saved.own["parts"]["state"].keys()
         assert [offset for offset, _ in saved.own["parts"]["state"][".params['sharded']"]["data"]["pieces"]] == [[6, 0], [9, 0]]
         record = commit(str(tmp_path), "job", 1, 0, 4, 2, [write_share(shm, str(tmp_path), 4, 1, 0, 0, 1, [0, 1])], 0.0, 1.0)
-        tested = try_restore(shm, record.url, 4, [0, 1], 2)
-        assert (tested.problem, tested.compared) == (None, True)
+        assert try_share(record.url, shm, 4, [0, 1], 2, threading.Event())
 
         two.start("train_jax.py", "8", restore={"step": 4, "source": "memory"})
         for resumed, expected in zip(two.wait([0, 0]), straight, strict=True):

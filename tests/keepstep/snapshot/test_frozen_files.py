@@ -123,7 +123,7 @@ def test_later_checkpoints_write_only_what_changes(shm: Path, tmp_path: Path, pa
     job.restart(2)
     job.check(url := job.save().url)
     assert job.stored() == stored
-    assert try_share(url, shm / "1", job.step, [1], 2, threading.Event()).compared
+    assert try_share(url, shm / "1", job.step, [1], 2, threading.Event())
 
 
 def test_ranks_with_equal_frozen_arrays_share_a_file(shm: Path, tmp_path: Path) -> None:

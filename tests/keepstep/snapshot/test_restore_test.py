@@ -1,12 +1,10 @@
-"""The restore test finds what would fail a restart, and leaves nothing behind."""
+"""The restore test finds what would fail a restart."""
 
 from __future__ import annotations
 
 import asyncio
-import random
 import threading
 import tracemalloc
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,29 +16,27 @@ from keepstep.frameworks.plain import random_state
 from keepstep.snapshot.slots import Part
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from tests.keepstep.local_runs import flip_in_slot
-from tests.keepstep.restore_testing import try_restore
 from workers.agent import restore_tester
 from workers.checkpoint.catalog import remove
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.writer import commit, write_share
+from workers.contract.agent_messages import RestoreTestResult
 
 
-@pytest.fixture(autouse=True)
-def _own_generators() -> Iterator[None]:
-    """The test sets them, which is why it runs in a process of its own."""
-    before = random.getstate(), np.random.get_state(), torch.get_rng_state()
-    yield
-    random.setstate(before[0]), np.random.set_state(before[1]), torch.set_rng_state(before[2])
+def try_restore(shm: Path, url: str, step: int, ranks: list[int], world_size: int) -> RestoreTestResult:
+    result = asyncio.run(restore_tester.RestoreTester(shm).run(url, step, ranks, world_size))
+    assert result is not None
+    return result
 
 
-def own(rank: int, **more: Any) -> dict[str, Any]:
-    return {"parts": {"data": rank}, "random": random_state() | {"torch": torch.get_rng_state()} | more}
+def own(rank: int) -> dict[str, Any]:
+    return {"parts": {"data": rank}, "random": random_state() | {"torch": torch.get_rng_state()}}
 
 
-def save(shm: Path, url: str, step: int, **more: Any) -> str:
+def save(shm: Path, url: str, step: int) -> str:
     for rank in (0, 1):
         state = {"w": torch.arange(9000.0) * step, "n": np.int64(4)}
-        SnapshotWriter(shm, RankPosition(rank, 2, rank, 2, 0), 0 if step == 10 else 10).write(step, state, own(rank, **more), pin=False)
+        SnapshotWriter(shm, RankPosition(rank, 2, rank, 2, 0), 0 if step == 10 else 10).write(step, state, own(rank), pin=False)
     return commit(url, "job", 1, 0, step, 2, [write_share(shm, url, step, 1, 0, 0, 1, [0, 1])], 1.0, 2.0).url
 
 
@@ -49,15 +45,10 @@ def saved_alone(shm: Path, storage: Path, state: Any) -> str:
     return commit(str(storage), "job", 1, 0, 1, 1, [write_share(shm, str(storage), 1, 1, 0, 0, 1, [0])], 1.0, 2.0).url
 
 
-def left(shm: Path) -> list[str]:
-    return [p.name for p in shm.iterdir() if "trial-" in p.name]
-
-
 def test_what_can_be_restored_is_compared_with_its_snapshot(shm: Path, tmp_path: Path) -> None:
     url = save(shm, str(tmp_path), 10)
     found = try_restore(shm, url, 10, [0, 1], 2)
-    assert (found.problem, found.skipped, found.compared) == (None, None, True)
-    assert left(shm) == []
+    assert (found.problem, found.compared) == (None, True)
     for slot in shm.glob("snap-*"):
         slot.unlink()
     assert try_restore(shm, url, 10, [0, 1], 2).compared is False
@@ -69,7 +60,6 @@ def test_damage_is_found(shm: Path, tmp_path: Path) -> None:
     assert "does not match its checksum" in (try_restore(shm, url, 10, [0, 1], 2).problem or "")
     remove(url)
     assert try_restore(shm, url, 10, [0, 1], 2).problem
-    assert left(shm) == []
 
 
 def test_a_mismatch_with_the_snapshot_is_reported_with_its_path(shm: Path, tmp_path: Path) -> None:
@@ -80,11 +70,6 @@ def test_a_mismatch_with_the_snapshot_is_reported_with_its_path(shm: Path, tmp_p
         state = {"w": torch.arange(9000.0) * 11, "n": np.int64(4)}
         SnapshotWriter(shm, RankPosition(rank, 2, rank, 2, 0), 0).write(10, state, own(rank), pin=False)
     assert try_restore(shm, url, 10, [0, 1], 2).problem == "rank 0: shared/w differs from the snapshot of step 10"
-
-
-def test_generators_that_do_not_take_their_state_fail_the_test(shm: Path, tmp_path: Path) -> None:
-    url = save(shm, str(tmp_path), 10, torch=torch.zeros(5, dtype=torch.uint8))
-    assert "RNG state" in (try_restore(shm, url, 10, [0, 1], 2).problem or "")
 
 
 def test_a_node_reads_only_its_share_and_needs_no_memory_for_it(shm: Path, tmp_path: Path) -> None:
@@ -117,8 +102,8 @@ def test_a_damaged_snapshot_is_not_blamed_on_the_checkpoint(shm: Path, tmp_path:
 
 
 def test_a_restart_ends_the_test_while_it_reads(shm: Path, tmp_path: Path) -> None:
-    url, orders = save(shm, str(tmp_path), 10), []
-    tester = restore_tester.RestoreTester(shm, orders.append)
+    url = save(shm, str(tmp_path), 10)
+    tester = restore_tester.RestoreTester(shm)
 
     async def interrupted() -> None:
         test = asyncio.create_task(tester.run(url, 10, [0, 1], 2))
@@ -130,7 +115,6 @@ def test_a_restart_ends_the_test_while_it_reads(shm: Path, tmp_path: Path) -> No
     asyncio.run(interrupted())
     for thread in set(threading.enumerate()) - before:
         thread.join()
-    assert (orders, left(shm)) == ([], [])
 
 
 DESCRIPTION, LONG = "the description of its shared state", np.arange(200_000.0)

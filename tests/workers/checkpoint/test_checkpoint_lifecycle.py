@@ -48,7 +48,6 @@ def test_a_checkpoint_is_committed_tried_and_checked(tmp_path: Path) -> None:
             assert group.group.checks
             assert {c.problem for c in group.group.checks} == {None}
             assert 2 <= len(catalog(str(tmp_path))) <= 4
-            assert not list(group.agents[0].shm.glob("trial-*"))
             assert not group.group.damaged
             await group.until(lambda: save_progress(group.seen().agents) is None)
             assert read_owner(str(tmp_path)) == FolderOwner(group.spec.job_id, 1, 0)

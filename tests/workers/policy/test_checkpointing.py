@@ -173,7 +173,6 @@ OLD = Prune((found(10).url,))
             [f"RestoreTested: step 40: read back in 0.20 s, checksums match (the snapshot was gone). {ONLY_FILES}"],
             id="only checksums",
         ),
-        pytest.param(trial(skipped="no room"), (), ["CheckpointUnverified: step 40: no restore test ran. node 1: no room"], id="skipped"),
         pytest.param(
             trial(problem="other bits", damaged=True),
             (),
