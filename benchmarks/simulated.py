@@ -70,7 +70,7 @@ class Cluster:
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         self._groups[spec.job_id, spec.attempt] = spec.nodes
 
-    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int) -> None:
+    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
         self.remove(job_id, attempt, fence)
 
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:

@@ -50,9 +50,9 @@ class Groups(Protocol):
         """Reserve the new nodes of a running group, and pass ``grant`` to its coordinator, if it has one."""
         ...
 
-    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int) -> None:
+    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
         """Ask the coordinator, if there is one, to send SIGTERM to its ranks, and SIGKILL after ``grace_s``. ``save``: afterwards, write
-        the newest training state to storage."""
+        the newest training state to storage. ``will_resume``: also save what verifies that resume."""
         ...
 
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:

@@ -129,6 +129,7 @@ class Snapshots:
             return
         verdict, stops = self.writer.verdict(), self._agreement.stop_at == step
         due = self.overdue or (verdict is not None and is_behind(verdict, step, self.interval.every))
+        due = due or self._is_before_last(step, board.pause_request)
         # Ranks that do not wait for each other may be steps apart, and no step would be complete on all. Then only pinned snapshots help.
         due = due and not self._framework.ranks_may_drift(stage.parts) and not stage.feeds.may_clear_up()
         if pin or stops or due:
@@ -144,6 +145,14 @@ class Snapshots:
                 self.overdue = True
                 if not is_staged:
                     raise
+
+    def _is_before_last(self, step: int, pause_step: int) -> bool:
+        """Whether the ranks stop after the next step, which their resume may repeat to verify itself.
+
+        This ignores earlier verdicts. They may differ between ranks, which would then overwrite their only common snapshot."""
+        assert self.writer is not None
+        has_room = self.writer.newest > 0
+        return self._environment.verifies and has_room and step + 1 in (self._agreement.stop_at, pause_step)
 
     def probe(self) -> None:
         """Raise what a snapshot would raise for a state that cannot be saved."""

@@ -8,6 +8,9 @@ A file's frozen arrays may be in ``<storage>/checkpoints/frozen/frozen-<checksum
 look in the checkpoint's folder first, because a download has it there.
 
 Checkpoints sort by attempt, then generation, then step. So a replaced attempt that still writes never supersedes a later one.
+
+A base checkpoint, ``base-step-...``, has a state from just before the newest one. The next attempt repeats a step from it to verify its
+resume, and then removes it. Its name keeps it out of all lists of checkpoints.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from keepstep.snapshot.tree import StateError, unflatten
 FORMAT = 2
 FOLDER = "checkpoints"
 FROZEN = "frozen"  # folder next to those of the checkpoints
+BASE_PREFIX = "base-"
 MANIFEST = "manifest.json"
 COMMITTED = "committed"  # file next to the folders, written once after the first manifest
 PINNED = "pinned"  # file in a checkpoint's folder that protects it from retention
@@ -110,14 +114,21 @@ class Manifest:
         return self.elastic if self.inline is None else allows_elastic(self.inline.own.values())
 
 
-def folder_name(step: int, attempt: int, generation: int) -> str:
-    return f"step-{step:012d}.a{attempt}.g{generation}"
+def folder_name(step: int, attempt: int, generation: int, is_base: bool = False) -> str:
+    prefix = BASE_PREFIX if is_base else ""
+    return f"{prefix}step-{step:012d}.a{attempt}.g{generation}"
 
 
 def parse_name(name: str) -> tuple[int, int, int] | None:
     """Return (step, attempt, generation), or None for any other folder."""
     match = _NAME.fullmatch(name)
     return (int(match[1]), int(match[2]), int(match[3])) if match else None
+
+
+def parse_base_name(url: str) -> tuple[int, int, int] | None:
+    """Return (step, attempt, generation) for the name or URL of a base checkpoint, else None."""
+    name = url.rpartition("/")[2]
+    return parse_name(name.removeprefix(BASE_PREFIX)) if name.startswith(BASE_PREFIX) else None
 
 
 def age_key(step: int, attempt: int, generation: int) -> tuple[int, int, int]:

@@ -36,6 +36,7 @@ class EndGroup:
     attempt: int
     grace_s: float
     save: bool = False
+    will_resume: bool = False  # so the group also saves what verifies that resume
 
 
 @dataclass(frozen=True)

@@ -243,7 +243,7 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
     if d.attempt.state is AttemptState.PLANNED and seen.presence is Presence.ABSENT:
         _remove(d, message="it had not started")
     else:
-        _end(d, seen, grace_period(d.job.spec.timeouts.grace_s, d.attempt.ranks), save=True)
+        _end(d, seen, grace_period(d.job.spec.timeouts.grace_s, d.attempt.ranks), save=True, will_resume=reason is not Reason.TAKEN_DOWN)
     return True
 
 
@@ -336,7 +336,7 @@ RULES: tuple[Callable[[JobDecision, ObservedGroup], bool], ...] = (
 )
 
 
-def _end(d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool) -> None:
+def _end(d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool, will_resume: bool = False) -> None:
     """Ask the group to end, and repeat that until its outcome is known or the time limit is reached."""
     if d.attempt.state is not AttemptState.ENDING:
         d.attempt_is(AttemptState.ENDING)
@@ -355,7 +355,7 @@ def _end(d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool) -> Non
         d.tell(EventReason.ENDING, f"{text}; KeepStep removes it")
         _remove(d, message=text)
     else:
-        d.do(EndGroup(d.job.id, d.attempt.number, grace_s, save))
+        d.do(EndGroup(d.job.id, d.attempt.number, grace_s, save, will_resume))
         d.look_again(d.now + left_s)
 
 

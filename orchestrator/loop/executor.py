@@ -92,8 +92,8 @@ class Executor:
                 self._groups.create(self._with_user(spec), self._secrets.of(spec.job_id, names), fence)
             case GrantNodes(spec, grant):
                 self._groups.grant(spec, grant, fence)
-            case EndGroup(job_id, attempt, grace_s, save):
-                self._groups.end(job_id, attempt, grace_s, save, fence)
+            case EndGroup(job_id, attempt, grace_s, save, will_resume):
+                self._groups.end(job_id, attempt, grace_s, save, fence, will_resume)
             case RemoveGroup(job_id, attempt):
                 if not self._groups.remove(job_id, attempt, fence):
                     return False

@@ -50,7 +50,7 @@ class NoCluster:
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         raise Unavailable("ray: no response")
 
-    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int) -> None:
+    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
         raise Unavailable("ray: no response")
 
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:

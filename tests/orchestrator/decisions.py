@@ -20,6 +20,7 @@ from workers.contract.messages import GroupPhase, NodePlace, Outcome
 CANCEL = {"desired": Desired.CANCEL, "attempt": 1}
 GONE = absent(for_s=3.0)
 REMOVE, END = RemoveGroup("job-aaaaaaaaaaaa", 1), EndGroup("job-aaaaaaaaaaaa", 1, 30, save=True)
+END_TO_RESUME = EndGroup("job-aaaaaaaaaaaa", 1, 30, save=True, will_resume=True)
 SUSPEND = {"desired": Desired.SUSPEND, "attempt": 1}
 HALFWAY = attempt(A.ENDING, reason="SuspendRequested")
 

@@ -157,12 +157,12 @@ class SimCluster:
 
         self._call(effect)
 
-    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int) -> None:
+    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
         def effect(late: bool) -> None:
             group = self.groups.get((job_id, attempt))
             answers = group is not None and group.coordinator and self.clock.now() >= group.silent_until
             if answers and not _stale(group, fence, late):
-                group.shell.end(grace_s, save, self.clock.now())
+                group.shell.end(grace_s, save, self.clock.now(), will_resume)
 
         self._call(effect)
 

@@ -294,7 +294,10 @@ class Agent(Supervisor):
     @_handles(WriteShare)
     async def write_share(self, order: WriteShare) -> list[NodeShare]:
         self.recorder.flush_soon()  # so that a restart from this checkpoint leaves no gap in the curves
-        return await self.shares.write(order)
+        shares = await self.shares.write(order)
+        if self.spec.restart.verification != "skip":
+            await self.shares.add_sketches(order, lambda: self._has_run(order.generation) and not self._closed)
+        return shares
 
     @_handles(AbandonShare)
     async def abandon_share(self, order: AbandonShare) -> None:

@@ -9,15 +9,17 @@ allow at most MAX_HANGING of those.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.snapshot.format import FileEntry, NodeShare
+from keepstep.snapshot.format import FOLDER, FileEntry, NodeShare, folder_name
 from keepstep.snapshot.slots import headers
 from keepstep.snapshot.tree import StateError
 from workers.agent.state_fetch import wanted_by
 from workers.checkpoint.catalog import verify
+from workers.checkpoint.sketches import store_sketches
 from workers.checkpoint.writer import write_share
 from workers.contract.agent_messages import CheckpointProblem, Fetch
 from workers.contract.group_spec import GroupSpec
@@ -28,6 +30,8 @@ from workers.system.background import Calls, in_thread, start_thread
 
 MAX_HANGING = 2  # abandoned writes that still wait for storage
 MAX_READING = 4  # read-backs at a time, those that hang included
+SKETCH_POLL_S = 0.5
+SKETCH_WRITE_S = 10.0
 
 
 class ShareWrite:
@@ -53,6 +57,7 @@ class ShareWriter:
     def __init__(self, spec: GroupSpec, index: int, shm: Path) -> None:
         self._spec, self._index, self._shm = spec, index, shm
         self._writing: ShareWrite | None = None
+        self._late_sketches: asyncio.Task[None] | None = None
         self._reads = Calls(MAX_READING)
         self.stuck: list[ShareWrite] = []  # abandoned, but still waiting for storage
 
@@ -92,6 +97,26 @@ class ShareWriter:
             if self._writing is writing:
                 self._writing = None
 
+    async def add_sketches(self, order: WriteShare, is_training: Callable[[], bool]) -> None:
+        """Add the ranks' sketches to a written share. Those of a step that has not finished yet follow in the background."""
+        spec = self._spec
+        ranks = spec.ranks_on(self._index)
+        url = f"{spec.storage_url}/{FOLDER}/{folder_name(order.step, spec.attempt, order.generation, order.is_base)}"
+
+        async def store(stored: int) -> int:
+            return await in_thread(store_sketches, self._shm, url, order.step, ranks, stored, limit_s=SKETCH_WRITE_S)
+
+        async def store_late(stored: int) -> None:
+            with contextlib.suppress(Exception):
+                while stored < len(ranks) and is_training():
+                    await asyncio.sleep(SKETCH_POLL_S)
+                    stored = await store(stored)
+
+        if self._late_sketches is not None:
+            self._late_sketches.cancel()
+        with contextlib.suppress(Exception):  # the checkpoint is valid without them
+            self._late_sketches = asyncio.create_task(store_late(await store(0)))
+
     async def verify(self, url: str, files: Sequence[FileEntry]) -> CheckpointProblem | None:
         """Read files of a checkpoint back. Raises TimeoutError if too many earlier reads still wait for storage."""
         return await asyncio.wrap_future(self._reads.begin(verify, url, files))
@@ -110,7 +135,7 @@ class ShareWriter:
                 self._make_room(order.step)
             self._fetch(writing, [fetch for repair in repairs for fetch in repair.fetches])
             places = ((spec.positions[node], spec.training_nodes, spec.ranks_on(node)) for node in nodes)
-            return [write_share(*checkpoint, *place, writing.report_progress) for place in places]
+            return [write_share(*checkpoint, *place, writing.report_progress, order.is_base) for place in places]
         finally:
             writing.done = True
 

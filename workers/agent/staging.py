@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
+from keepstep.snapshot.format import parse_base_name
 from workers.checkpoint.catalog import problem_of, stage, staged_name, unstage
+from workers.checkpoint.sketches import deliver_sketches
 from workers.contract.agent_messages import CheckpointProblem, Unfit
 from workers.system.background import in_thread
+
+SKETCHES_S = 10.0  # then the ranks start without them
 
 
 class Staging:
@@ -29,6 +34,8 @@ class Staging:
         self._in_progress.add(url)
         arguments = (url, self._shm, staged_name(url), self._ranks, self._world_size)
         try:
+            await self._free([other for other in self.answers if parse_base_name(other)])  # it was given up, and takes memory
+            await self._deliver_sketches(url)
             self.answers[url] = await in_thread(stage, *arguments, limit_s=self._limit_s)
         except TimeoutError as error:
             self.answers[url] = problem_of(error)
@@ -36,8 +43,15 @@ class Staging:
             self._in_progress.discard(url)
         return True
 
+    async def _deliver_sketches(self, url: str) -> None:
+        with contextlib.suppress(Exception):  # a rank without a sketch says so in its verdict
+            await in_thread(deliver_sketches, url, self._shm, self._ranks, limit_s=min(SKETCHES_S, self._limit_s))
+
     async def clear(self) -> None:
         """Free the memory after the ranks have restored."""
-        for url in list(self.answers):
-            del self.answers[url]  # first, so that no restart counts on it any more
+        await self._free(list(self.answers))
+
+    async def _free(self, urls: Sequence[str]) -> None:
+        for url in urls:
+            self.answers.pop(url, None)  # first, so that no restart counts on it any more
             await asyncio.to_thread(unstage, self._shm, staged_name(url))

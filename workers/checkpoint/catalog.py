@@ -139,9 +139,9 @@ def ever_committed(storage_url: str) -> bool:
     return open_folder(storage_url).child(FOLDER).size(COMMITTED) is not None
 
 
-def committed(storage_url: str, job_id: str, step: int, attempt: int, generation: int) -> CheckpointRecord | None:
+def committed(storage_url: str, job_id: str, step: int, attempt: int, generation: int, is_base: bool = False) -> CheckpointRecord | None:
     """Return the checkpoint of ``step`` that this generation committed; None if there is no valid one. Raises OSError."""
-    folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation))
+    folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation, is_base))
     with suppress(StateError):
         record = _record(folder)
         return record if record.job_id == job_id else None
@@ -265,9 +265,9 @@ def sweep(storage_url: str, attempt: int, generation: int) -> list[str]:
     return removed
 
 
-def discard(storage_url: str, step: int, attempt: int, generation: int) -> None:
+def discard(storage_url: str, step: int, attempt: int, generation: int, is_base: bool = False) -> None:
     """Delete the remains of a failed write, but never a committed checkpoint. Raises OSError."""
-    folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation))
+    folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation, is_base))
     if folder.size(MANIFEST) is None:
         folder.remove_all()
         remove_unneeded(storage_url, attempt)

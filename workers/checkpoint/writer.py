@@ -78,11 +78,12 @@ def write_share(
     node_count: int,
     ranks: Sequence[int],
     progress: Progress = lambda written, total: None,
+    is_base: bool = False,
 ) -> NodeShare:
     """Write this node's share of the checkpoint of ``step``. The slots of its ``ranks`` must be pinned at that step.
 
     Raises UnusableSnapshot, StateError (storage full, already committed), OSError."""
-    folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation))
+    folder = open_folder(storage_url).child(FOLDER).child(folder_name(step, attempt, generation, is_base))
     if folder.size(MANIFEST) is not None:
         raise StateError(f"{folder.url} is committed already; KeepStep never overwrites a checkpoint")
     with open_pinned(shm, ranks, step) as slots:
@@ -137,6 +138,7 @@ def commit(
     shares: Sequence[NodeShare],
     started_at: float,
     now: float,
+    is_base: bool = False,
     *,
     wanted: Callable[[], bool] = lambda: True,
 ) -> CheckpointRecord:
@@ -144,7 +146,7 @@ def commit(
 
     Raises StateError if the shares are incomplete, Fenced if a later generation owns the folder, Abandoned, OSError."""
     root = open_folder(storage_url).child(FOLDER)
-    folder = root.child(folder_name(step, attempt, generation))
+    folder = root.child(folder_name(step, attempt, generation, is_base))
     nodes, files = merge(shares, world_size)
     places = [folder, root.child(FROZEN)] if any(is_frozen(file.name) for file in files) else [folder]
     sizes = {file.name: file.size for place in places for file in place.files()}

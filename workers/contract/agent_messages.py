@@ -286,6 +286,7 @@ class CheckpointFound:
     finite: bool = True  # False: metrics were NaN or infinite at this step
     manifest: bool = True  # False: left from an interrupted write or removal
     world_size: int | None = None  # of the job that wrote it
+    base: CheckpointFound | None = None  # its base checkpoint, see ``keepstep.snapshot.format``
 
 
 @dataclass(frozen=True)

@@ -92,6 +92,7 @@ class WriteShare(AgentOrder[list[NodeShare]]):
     step: int
     generation: int
     repairs: tuple[Repair, ...] = ()
+    is_base: bool = False
 
 
 @dataclass(frozen=True)

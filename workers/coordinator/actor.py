@@ -293,10 +293,10 @@ class Coordinator:
         """Wait for changes since ``seen``. Return the value to pass next time."""
         return await self._notifier.after(seen)
 
-    async def end(self, grace_s: float, save: bool, fence: int) -> None:
+    async def end(self, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
         """End the group. A later call can only shorten the grace period. ``save``: write the newest state to storage first."""
         self._follow_server(fence)
-        self.shell.end(grace_s, save, self.clock.now())
+        self.shell.end(grace_s, save, self.clock.now(), will_resume)
         self._pace.wake()
 
     async def grant(self, grant: Grant, fence: int) -> None:

@@ -83,11 +83,13 @@ class Committer:
             await asyncio.wait_for(self.calls.settled(), STALL_S)
             await self.calls.make(claim, spec.storage_url, FolderOwner(spec.job_id, spec.attempt, generation), limit_s=STALL_S)
             # The previous coordinator may have committed it without reporting it.
-            record = await self.calls.make(committed, spec.storage_url, spec.job_id, step, spec.attempt, generation, limit_s=STALL_S)
+            record = await self.calls.make(
+                committed, spec.storage_url, spec.job_id, step, spec.attempt, generation, task.is_base, limit_s=STALL_S
+            )
             if record is None:
                 shares = await self._shares(task)
                 whole = (spec.storage_url, spec.job_id, spec.attempt, generation, step, spec.world_size, shares, started, self.now())
-                record = await self.calls.make(commit.run, *whole, limit_s=STALL_S)
+                record = await self.calls.make(commit.run, *whole, task.is_base, limit_s=STALL_S)
             self.report(Saved(record))
         except Exception as error:
             commit.given_up = True
@@ -113,11 +115,13 @@ class Committer:
             self.report(Saved(given_up.record, late=True))
             return
         with contextlib.suppress(Exception):
-            await self.calls.make(discard, self.spec.storage_url, task.step, self.spec.attempt, task.generation, limit_s=STALL_S)
+            await self.calls.make(
+                discard, self.spec.storage_url, task.step, self.spec.attempt, task.generation, task.is_base, limit_s=STALL_S
+            )
 
     async def _shares(self, task: SaveCheckpoint) -> list[NodeShare]:
         """Let all nodes write their shares. After STALL_S without progress, abandon them and raise TimeoutError or _AgentSilent."""
-        work = asyncio.ensure_future(self.call(WriteShare(task.step, task.generation, task.repairs), without=task.absent))
+        work = asyncio.ensure_future(self.call(WriteShare(task.step, task.generation, task.repairs, task.is_base), without=task.absent))
         last, moved_at = None, time.monotonic()
         while not work.done():
             await asyncio.wait({work}, timeout=PROGRESS_CHECK_S)

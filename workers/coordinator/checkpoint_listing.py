@@ -1,4 +1,4 @@
-"""Lists the checkpoints in storage for a recovery, and stores the outcome of the group.
+"""Lists the checkpoints in storage for a recovery, and stores what later attempts must know about this group.
 
 Late answers are dropped. Storage that never responds does not block later requests.
 """
@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from keepstep.reasons import Reason
@@ -17,12 +19,13 @@ from workers.checkpoint.outcome import FINAL_OUTCOMES, read_outcome, write_outco
 from workers.checkpoint.owner import Fenced, FolderOwner, claim
 from workers.checkpoint.refusal import explain_refusal
 from workers.checkpoint.storage import local_path
+from workers.checkpoint.verification_files import find_base, mark_kept, remove_bases
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Origin, RunEnded
 from workers.policy.accounting import timesheet
 from workers.policy.group import Group, Stage
-from workers.system.background import in_thread
+from workers.system.background import in_thread, start_thread
 from workers.system.private_files import explain_planted
 
 _log = logging.getLogger(__name__)
@@ -42,11 +45,20 @@ class Listing:
     past_generation: int = -1
     refused: str | None = None
     run_ended: RunEnded | None = None
+    _swept_generation: int | None = None  # the base checkpoints before it were removed
+    _marking: Future[None] | None = None  # of ``Group.kept_step``
 
     def keep_up(self) -> None:
-        """Drop the listing when the recovery is over. Call this after each decision."""
-        if self.group().stage not in USED_IN:
+        """Drop the listing and the base checkpoint when the recovery is over, and mark a kept step. Call this after each decision."""
+        group = self.group()
+        if group.stage not in USED_IN:
             self.found = self.problem = None
+        if group.stage in (Stage.TRAINING, Stage.CLOSING) and group.generation != self._swept_generation:
+            self._swept_generation = group.generation  # if this fails, the next generation tries again
+            start_thread(remove_bases, self.spec.storage_url, self.spec.attempt, group.generation)
+        is_unmarked = self._marking is None or (self._marking.done() and self._marking.exception() is not None)
+        if group.kept_step is not None and is_unmarked:
+            self._marking = start_thread(mark_kept, self.spec.storage_url, group.kept_step)
 
     async def read(self, asked_at: float) -> None:
         """List the checkpoints. Errors are kept in ``problem`` and ``refused``."""
@@ -98,8 +110,12 @@ def read_catalog(spec: GroupSpec, generation: int) -> tuple[tuple[CheckpointFoun
         sweep(spec.storage_url, spec.attempt, max(generation, past))
         found = [c for c in found if c.manifest or whole]  # next to complete ones, they are reported as skipped
     if not found and spec.origin is not None:
-        found = read_origin(spec.origin)
-    return found_in(found), past
+        return found_in(read_origin(spec.origin)), past
+    listed = list(found_in(found))
+    if found:
+        with suppress(StateError, OSError):  # the job can resume without a base
+            listed[0] = replace(listed[0], base=find_base(spec.storage_url, found[0]))
+    return tuple(listed), past
 
 
 def found_in(listed: Iterable[CheckpointRef]) -> tuple[CheckpointFound, ...]:

@@ -11,6 +11,7 @@ from ray.exceptions import RayActorError
 from workers.checkpoint.catalog import catalog, remove
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.frozen_files import remove_unneeded
+from workers.checkpoint.verification_files import list_kept_steps
 from workers.contract.agent_messages import Unfit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
@@ -100,7 +101,9 @@ class CheckpointTasks:
         seconds = time.monotonic() - begun
         if problem is not None or task.drilled:
             return BytesRead(task, None if problem is None else str(problem), seconds)
-        return BytesRead(task, None, seconds, found_in(await self._calls.make(catalog, self._spec.storage_url, limit_s=STALL_S)))
+        found = await self._calls.make(catalog, self._spec.storage_url, limit_s=STALL_S)
+        kept_steps = await self._calls.make(list_kept_steps, self._spec.storage_url, limit_s=STALL_S)
+        return BytesRead(task, None, seconds, found_in(found), kept_steps)
 
     async def _prune(self, urls: tuple[str, ...]) -> Pruned:
         """Remove checkpoints, then the frozen files that only they needed. Continue after errors, but stop at a timeout."""

@@ -140,9 +140,9 @@ class Shell:
         self._fence = fence
         return True
 
-    def end(self, grace_s: float, save: bool, now: float) -> None:
+    def end(self, grace_s: float, save: bool, now: float, will_resume: bool = False) -> None:
         known = self.end_request or self.group.end
-        self.end_request = known.asked_again(grace_s, save) if known else EndRequest(now, grace_s, save)
+        self.end_request = known.asked_again(grace_s, save, will_resume) if known else EndRequest(now, grace_s, save, will_resume)
 
     def _reports_ranks(self, phase: GroupPhase, now: float) -> bool:
         """Return whether the server should get the ranks again. It gets those of a large job when the phase changes, and else seldom."""

@@ -36,6 +36,7 @@ class SaveCheckpoint:
     last: bool = False
     absent: frozenset[int] = frozenset()
     repairs: tuple[Repair, ...] = ()
+    is_base: bool = False  # see ``keepstep.snapshot.format``
 
 
 @dataclass(frozen=True)
@@ -101,6 +102,7 @@ class BytesRead:
     damage: str | None
     seconds: float
     found: tuple[CheckpointFound, ...] = ()
+    kept_steps: frozenset[int] = frozenset()  # ``Group.kept_step`` of all attempts
 
 
 @dataclass(frozen=True)
@@ -129,3 +131,4 @@ class CheckpointState:
     last_problem: str | None = None  # why the final state is not in storage
     last_unusable: tuple[int, ...] = ()  # steps that could not become the final checkpoint, newest first
     last_tries: int = 0  # failed writes of the final checkpoint
+    base_generation: int = -1  # the newest one that has tried to write a base checkpoint

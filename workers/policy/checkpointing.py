@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.reasons import EventReason
+from keepstep.snapshot.format import parse_base_name
 from workers.contract.messages import CheckpointRecord
 from workers.policy.actions import Action
 from workers.policy.checkpoint_actions import (
@@ -145,6 +146,8 @@ def take_results(group: Group, seen: Observation, now: float) -> Follow:
 
 def _take_saved(group: Group, result: Saved, now: float) -> Follow:
     record = result.record
+    if parse_base_name(record.url):
+        return _note(group, base_generation=record.generation), ()
     if result.late and group.outcome is None and committing(group) != record.generation:
         return group, (Prune((record.url,)),)
     group = _note(group, failures=0, retry_at=0.0, missed=False)
@@ -187,7 +190,7 @@ def _take_read(group: Group, result: BytesRead, now: float) -> Follow:
         group = group.say(now, EventReason.CHECKPOINT_UNVERIFIED, f"a drill damaged {url}, but reading it back found no error")
     if drilled:
         return group, ()
-    urls = to_prune(group, url, result.found) if damage is None else ()
+    urls = to_prune(group, url, result.found, result.kept_steps) if damage is None else ()
     return _note(group, read_back=url), (Prune(urls),) if urls else ()
 
 
@@ -200,6 +203,10 @@ def _take_pruned(group: Group, result: Pruned, now: float) -> Group:
 def _take_failure(group: Group, failed: Failed, now: float) -> Group:
     """Record a failed task. After a failed save, wait before the next one, longer each time."""
     match failed.task:
+        case SaveCheckpoint(generation, step, is_base=True):
+            text = f"the newest state is saved, but its resume will not be verified, because step {step} is not: {failed.problem}"
+            group = _note(group, base_generation=generation)
+            return group if failed.unwanted else group.say(now, EventReason.ENDING, text)
         case SaveCheckpoint(generation, step, last):
             text = f"step {step}: {failed.problem}"
             group = _note(group, failed=(generation, step))

@@ -1,10 +1,12 @@
 """PURE: saves the newest state after the ranks have ended for good. ``checkpointing`` takes the results of its tasks.
 
 It saves the step that a restart would choose. If a node is absent, another one rebuilds its share and writes it too.
+If the job will resume, a base checkpoint may follow. See ``keepstep.snapshot.format``.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 
 from keepstep.reasons import Reason
@@ -14,6 +16,7 @@ from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.checkpointing import busy, next_check
 from workers.policy.group import AGENT_RETURN_S, Group, Observation, Stage, gone_agents, holders
 from workers.policy.locating import is_in_all_slots, plan_repairs, without_storage
+from workers.policy.verification import repeat_base
 
 FINAL_SAVE_S = 900.0  # KeepStep gives up sooner if storage accepts no data
 AFTER_WAITING = (Reason.NODE_LOST, Reason.PROCESSES_STUCK)  # the group has already waited for its nodes when it ends for these
@@ -25,6 +28,36 @@ Next = tuple[Action, ...] | str | None
 
 def save_last(group: Group, seen: Observation, now: float) -> Next:
     """Return the next actions (empty: wait), a message if the newest state cannot be saved, or None when it is stored."""
+    base_tasks = {task for task in seen.tasks if isinstance(task, SaveCheckpoint) and task.is_base}
+    last = _save_newest(group, replace(seen, tasks=seen.tasks - base_tasks), now)
+    if last is not None or not _wants_base(group, seen, now):
+        return last
+    return () if base_tasks else _save_base(group, seen)
+
+
+def _wants_base(group: Group, seen: Observation, now: float) -> bool:
+    """Return whether the job is being suspended or preempted, and can afford one more write."""
+    if group.stage is not Stage.SAVING or group.outcome is not None or group.checkpointing.base_generation == group.generation:
+        return False
+    is_urgent = group.roster.vacate is not None and group.roster.vacate.urgent
+    if is_urgent or gone_agents(seen, now) or now - group.since > FINAL_SAVE_S:
+        return False
+    return group.end.will_resume if group.end else group.roster.vacates
+
+
+def _save_base(group: Group, seen: Observation) -> tuple[Action, ...] | None:
+    """Save the snapshot from which the next attempt should repeat a step, if all ranks have it."""
+    newest = group.checkpoints[-1] if group.checkpoints else None
+    if newest is None or newest.generation != group.generation or newest.url in group.damaged:
+        return None
+    statuses = [a.status for a in seen.agents if a.status]
+    holders_by_step = Counter(held.step for status in statuses for held in status.holdings if held.valid)
+    headers = [header for status in statuses for header in status.sketches if holders_by_step[header.base_step] == group.spec.world_size]
+    step = repeat_base(newest.step, headers)
+    return None if step is None else (SaveCheckpoint(group.generation, step, is_base=True),)
+
+
+def _save_newest(group: Group, seen: Observation, now: float) -> Next:
     absent = _absent(group, seen, now)
     seen = replace(seen, agents=tuple(a for a in seen.agents if a.index not in absent))
     newest = without_storage(group, seen, group.checkpointing.last_unusable) if seen.agents else None  # leaving nodes do not write

@@ -84,10 +84,11 @@ class EndRequest:
     at: float
     grace_s: float
     save: bool = False
+    will_resume: bool = False  # the job is being suspended
 
-    def asked_again(self, grace_s: float, save: bool) -> EndRequest:
+    def asked_again(self, grace_s: float, save: bool, will_resume: bool = False) -> EndRequest:
         """Merge a later request. It can only shorten the grace period or drop the save, because requests may arrive out of order."""
-        return replace(self, grace_s=min(self.grace_s, grace_s), save=self.save and save)
+        return replace(self, grace_s=min(self.grace_s, grace_s), save=self.save and save, will_resume=self.will_resume and will_resume)
 
 
 @dataclass(frozen=True)
@@ -220,6 +221,7 @@ class Group:
     away_since: float | None = None  # since when a listed checkpoint cannot be read
     unfetched: tuple[int, ...] = ()  # steps that could not be completed from the nodes' memory in this recovery
     checkpoints: tuple[CheckpointRecord, ...] = ()  # committed by this attempt, oldest first
+    bypassed: CheckpointFound | None = None  # the newest checkpoint, if this attempt has begun with its base instead
     pruned: tuple[str, ...] = ()  # urls that retention removed
     kept_step: int | None = None  # of the state from before a resume that differed; retention keeps its checkpoint
     checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
@@ -300,9 +302,10 @@ class Group:
 
     @property
     def checkpoint_step(self) -> int | None:
-        """Step of the newest usable checkpoint that this attempt committed."""
+        """Step of the newest usable checkpoint that this attempt committed or bypassed."""
         bad = self.damaged | self.barred
-        return max((c.step for c in self.checkpoints if c.url not in bad), default=None)
+        stored: list[CheckpointRecord | CheckpointFound | None] = [*self.checkpoints, self.bypassed]
+        return max((c.step for c in stored if c and c.url not in bad), default=None)
 
     @property
     def barred(self) -> frozenset[str]:

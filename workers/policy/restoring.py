@@ -65,8 +65,7 @@ def _from_storage(group: Group, seen: Observation, now: float, catalog: tuple[Ch
     if sound and sound[0].problem is not None:
         return _unfit(group, seen, now, sound[0], ReadCatalog(group.since))
     if sound:
-        group = replace(group, restore=_order_for(group, sound[0]))
-        return group.go(Stage.STAGING, now)
+        return _choose_checkpoint(group, sound[0]).go(Stage.STAGING, now)
     bad = [*group.excluded, *left]
     if bad:
         listed = "; ".join(f"step {c.step}: {c.problem}" for c in bad[:10])
@@ -81,6 +80,14 @@ def _from_storage(group: Group, seen: Observation, now: float, catalog: tuple[Ch
         text = f"there is no snapshot or checkpoint yet, so {group.best_step} steps are repeated"
         group = group.say(now, EventReason.RESTORING, text)
     return _launch_from(group, seen, now, RestoreOrder(Source.NONE, 0))
+
+
+def _choose_checkpoint(group: Group, found: CheckpointFound) -> Group:
+    """Restore ``found``, or its base to verify the resume. A base gets only one try."""
+    is_first_try = group.first and group.bypassed is None
+    if found.base is None or not is_first_try or found.world_size != group.spec.world_size:
+        return replace(group, restore=_order_for(group, found))
+    return replace(group, bypassed=found, restore=RestoreOrder(Source.STORAGE, found.base.step, found.base.url, newest_step=found.step))
 
 
 def _order_for(group: Group, found: CheckpointFound) -> RestoreOrder:
@@ -141,14 +148,19 @@ def stage(group: Group, seen: Observation, now: float) -> Turn:
         return disturbed
     answers = {a.index: a.status.staged[url] for a in seen.agents if a.status and url in a.status.staged}
     problem = min((p for p in answers.values() if p is not None), key=lambda p: list(Unfit).index(p.why), default=None)
-    if problem is not None:
+    is_late = now - group.since > group.spec.timeouts.start_s
+    if restore.newest_step is not None:
+        if is_late or (problem is not None and len(answers) == len(seen.agents)):  # else a copy in progress would take memory
+            text = f"no step is repeated to verify this resume, because step {restore.step} cannot be read: {problem or 'timeout'}"
+            return group.say(now, EventReason.RESTORING, text).go(Stage.LOCATING, now)
+    elif problem is not None:
         found = CheckpointFound(url, restore.step, problem)
         if problem.why is not Unfit.DAMAGED:
             return _unfit(group, seen, now, found, StageCheckpoint(url))
         return skip_damaged(group, now, found).go(Stage.LOCATING, now)
     if len(answers) == len(seen.agents):
         return _launch_from(group, seen, now, restore)
-    if now - group.since > group.spec.timeouts.start_s:
+    if is_late:
         return _storage_away(group, seen, now, f"{url} was not read within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s")
     return Decision(group, (StageCheckpoint(url),), "ReadingCheckpoint", now + REPEAT_S)
 

@@ -94,8 +94,8 @@ class RayCluster:
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
         self.call("grant", spec, grant, fence)
 
-    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int) -> None:
-        self.call("end", job_id, attempt, grace_s, save, fence)
+    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
+        self.call("end", job_id, attempt, grace_s, save, fence, will_resume)
 
     def remove(self, job_id: str, attempt: int, fence: int) -> bool:
         return self.call("remove", job_id, attempt, fence)  # type: ignore[no-any-return]

@@ -162,12 +162,15 @@ class RayGroups:
 
         answer(ask, 10.0)
 
-    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int) -> None:
+    def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
         def ask() -> None:
             coordinator = _coordinator(group_key(job_id, attempt))
             if coordinator is not None:
                 with contextlib.suppress(ray.exceptions.RayError), _fenced():
-                    ray.get(coordinator.end.remote(grace_s=grace_s, save=save, fence=fence), timeout=REPORT_S)
+                    try:
+                        ray.get(coordinator.end.remote(grace_s=grace_s, save=save, fence=fence, will_resume=will_resume), timeout=REPORT_S)
+                    except TypeError:  # a coordinator of 0.2
+                        ray.get(coordinator.end.remote(grace_s=grace_s, save=save, fence=fence), timeout=REPORT_S)
 
         answer(ask, REPORT_S + 2.0)
 

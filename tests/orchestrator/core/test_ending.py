@@ -13,7 +13,7 @@ from orchestrator.core.states import AttemptState as A
 from orchestrator.core.states import Desired
 from orchestrator.core.states import JobState as S
 from orchestrator.core.without_group import waiting_since
-from tests.orchestrator.decisions import CANCEL, END, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
+from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, SILENT, attempt, job, seen, spec
 from workers.contract.messages import Origin, Outcome, RankReport, RankState
 from workers.policy.final_checkpoint import FINAL_SAVE_S
@@ -34,7 +34,7 @@ def test_a_group_that_does_not_end_is_removed_after_grace_and_margin(answered: i
 def test_the_grace_period_follows_the_step_time_unless_it_is_given(desired: Any, given: Any, step_s: float, grace_s: float) -> None:
     slow = attempt(ranks=(RankReport(0, 0, "n1", 0, 0, 71, RankState.RUNNING, step_seconds=step_s),))
     step = look(running(spec=spec(timeouts={"grace_s": given}), **desired), slow, seen())
-    assert short(step)[-1] == EndGroup("job-aaaaaaaaaaaa", 1, grace_s, save=True)
+    assert short(step)[-1] == EndGroup("job-aaaaaaaaaaaa", 1, grace_s, save=True, will_resume=desired is SUSPEND)
 
 
 def test_the_deadline_starts_when_the_group_is_asked_to_end() -> None:
@@ -47,7 +47,7 @@ def test_the_deadline_starts_when_the_group_is_asked_to_end() -> None:
 def test_a_group_that_cannot_save_in_time_is_removed_with_an_event(answered: int, saves_s: float) -> None:
     ending, view = replace(HALFWAY, report_version=answered), replace(SILENT, in_state_s=30 + saves_s + END_MARGIN_S)
     before = running(**SUSPEND, reason="SuspendRequested", best_step=47, checkpoint_step=40)
-    assert short(look(before, ending, replace(view, in_state_s=view.in_state_s - 1)))[2:] == (A.ENDING, END)
+    assert short(look(before, ending, replace(view, in_state_s=view.in_state_s - 1)))[2:] == (A.ENDING, END_TO_RESUME)
     step = look(before, ending, view)
     assert short(step)[2:] == (A.REMOVING, REMOVE)
     assert [e.reason for e in step.events] == ["Ending"]

@@ -18,7 +18,7 @@ from orchestrator.core.states import AttemptState as A
 from orchestrator.core.states import Desired
 from orchestrator.core.states import JobState as S
 from orchestrator.core.without_group import place
-from tests.orchestrator.decisions import CANCEL, END, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
+from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, SILENT, UNKNOWN, attempt, job, seen, spec
 from workers.contract.group_spec import Success
 from workers.contract.messages import (
@@ -82,13 +82,13 @@ RULES: list[tuple[str, Job, Attempt | None, GroupView | None, bool, tuple[Any, .
     ("suspended, waits on", job(S.SUSPENDED, **SUSPEND), attempt(A.ENDED), None, False, (S.SUSPENDED, "Suspended", A.ENDED)),
     ("suspended, resumed", job(S.SUSPENDED, attempt=1), attempt(A.ENDED), None, False, (S.PENDING, "Resumed", A.ENDED)),
     ("suspended, cancelled", job(S.SUSPENDED, **CANCEL), attempt(A.ENDED), None, False, (S.CANCELLED, "Cancelled", A.ENDED)),
-    ("suspend", running(**SUSPEND), ACTIVE, seen(), False, (*SUSPENDING, A.ENDING, END)),
+    ("suspend", running(**SUSPEND), ACTIVE, seen(), False, (*SUSPENDING, A.ENDING, END_TO_RESUME)),
     ("suspend of a group that recovers", job(S.RECOVERING, **SUSPEND), ACTIVE, seen(GroupPhase.RECOVERING), False,
-     (S.RECOVERING, "SuspendRequested", A.ENDING, END)),
+     (S.RECOVERING, "SuspendRequested", A.ENDING, END_TO_RESUME)),
     ("suspend of a group that was never made", job(S.STARTING, **SUSPEND), PLANNED, ABSENT, False,
      (S.STARTING, "SuspendRequested", *LEAVES)),
-    ("suspend of a silent group", running(**SUSPEND), ACTIVE, SILENT, False, (*SUSPENDING, A.ENDING, END)),
-    ("resumed while it is being suspended", RUNNING, HALFWAY, seen(GroupPhase.ENDING), False, (*SUSPENDING, A.ENDING, END)),
+    ("suspend of a silent group", running(**SUSPEND), ACTIVE, SILENT, False, (*SUSPENDING, A.ENDING, END_TO_RESUME)),
+    ("resumed while it is being suspended", RUNNING, HALFWAY, seen(GroupPhase.ENDING), False, (*SUSPENDING, A.ENDING, END_TO_RESUME)),
     ("cancelled while it is being suspended", ASKED, HALFWAY, seen(GroupPhase.ENDING), False, (*CANCELLING, A.ENDING, END)),
     ("its group ended, for a suspension", running(**SUSPEND), HALFWAY, ended(Outcome.STOPPED), False, (*TRAINING, *LEAVES)),
     ("lost for another reason meanwhile", running(**SUSPEND), ACTIVE, ended(Outcome.LOST), False, (*TRAINING, *LEAVES)),

@@ -1,0 +1,50 @@
+"""What the verification of resumes keeps beside a job's checkpoints: base checkpoints, and marks for retention.
+
+All functions raise StateError and OSError.
+"""
+
+from __future__ import annotations
+
+import re
+
+from keepstep.snapshot.format import FOLDER, MANIFEST, parse_base_name
+from workers.checkpoint.catalog import CheckpointRef
+from workers.checkpoint.sketches import has_sketches
+from workers.checkpoint.storage import open_folder
+from workers.contract.agent_messages import CheckpointFound
+
+_KEPT = re.compile(r"kept-step-(\d{1,12})")
+
+
+def find_base(storage_url: str, newest: CheckpointRef) -> CheckpointFound | None:
+    """Return the base checkpoint that was written after ``newest``, if it is complete."""
+    root = open_folder(storage_url).child(FOLDER)
+    for name in root.folders():
+        parsed = parse_base_name(name)
+        if parsed is None or parsed[0] >= newest.step or parsed[1:] != (newest.attempt, newest.generation):
+            continue
+        folder = root.child(name)
+        if folder.size(MANIFEST) is not None and has_sketches(folder.url):
+            return CheckpointFound(folder.url, parsed[0])
+    return None
+
+
+def remove_bases(storage_url: str, attempt: int, generation: int) -> None:
+    """Remove the base checkpoints of earlier attempts and generations, complete or not."""
+    root = open_folder(storage_url).child(FOLDER)
+    for name in root.folders():
+        parsed = parse_base_name(name)
+        if parsed and parsed[1:] < (attempt, generation):
+            root.child(name).remove(MANIFEST)
+            root.child(name).remove_all()
+
+
+def mark_kept(storage_url: str, step: int) -> None:
+    """Tell later attempts, and users who look into the folder, why the checkpoint of ``step`` stays."""
+    text = f"KeepStep keeps the checkpoint of step {step}, because the resume after it differed. See the job's event ResumeDiffers.\n"
+    open_folder(storage_url).child(FOLDER).write(f"kept-step-{step}", [text.encode()])
+
+
+def list_kept_steps(storage_url: str) -> frozenset[int]:
+    matches = (_KEPT.fullmatch(file.name) for file in open_folder(storage_url).child(FOLDER).files())
+    return frozenset(int(match[1]) for match in matches if match)
