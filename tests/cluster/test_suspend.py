@@ -48,7 +48,9 @@ def test_a_suspended_job_frees_its_nodes_and_ends_with_the_weights_of_the_uninte
     assert (ended["state"], ended["attempt"], ended["best_step"]) == ("SUCCEEDED", 2, 120)
     assert ended["budgets"]["infrastructure"]["used"] == 0
     for rank in (0, 1):
-        assert job.steps(rank) == list(range(1, 121)), "a step was lost, or done twice"
+        assert job.steps(rank) == sorted([*range(1, 121), rests["best_step"]]), "only the last step is repeated, to verify the resume"
+    assert "ResumeVerified" in job.reasons()
+    assert not list(job.home.glob("checkpoints/base-*"))
     assert weights(job) == uninterrupted
     job.assert_nothing_left()
 

@@ -1,0 +1,137 @@
+"""An attempt compares a step of the attempt before it, with real coordinators, agents and ranks."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from keepstep.protocol.verification import StepVerdict, Verification, read_verdict
+from tests.workers.local_agents import led_spec
+from tests.workers.local_group import Group, coordinated
+from workers.checkpoint.catalog import catalog
+from workers.checkpoint.damage import corrupt_byte
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import Grant, Vacate
+from workers.policy.group import Stage
+
+pytestmark = pytest.mark.slow
+
+SCRIPT = """
+import os, time
+import numpy as np
+import keepstep
+run = keepstep.start()
+state = run.restore(state={"w": np.zeros(500)}).state
+drift = 0
+while not run.should_stop:
+    time.sleep(0.02)
+    while os.path.exists(f"wait-{run.steps}"):
+        time.sleep(0.01)
+    drift += "FORGETS" in os.environ
+    state = {"w": state["w"] + 1 + drift}
+    run.step(state=state)
+"""
+
+
+def following(spec: GroupSpec, step: int) -> GroupSpec:
+    return replace(spec, attempt=spec.attempt + 1, first_generation=spec.first_generation + 1, prior_best_step=step)
+
+
+def bases(storage: Path) -> list[Path]:
+    return list(storage.glob("checkpoints/base-*"))
+
+
+async def stop(group: Group, *, preempts: bool = False) -> int:
+    """Return the last step."""
+    await group.until(lambda: (group.coordinator.group.best_step or 0) > (group.spec.prior_best_step or 0) + 10)
+    if preempts:
+        await group.coordinator.grant(Grant(vacate=Vacate("another job needs the nodes", whole=True)), fence=1)
+    else:
+        await group.coordinator.end(30, save=True, fence=1, will_resume=True)
+    await group.until(lambda: group.coordinator.group.stage is Stage.ENDED)
+    report = await group.coordinator.report()
+    assert report.best_step == report.checkpoint_step == catalog(group.spec.storage_url)[0].step
+    return report.best_step
+
+
+async def last_ranks_verdict(group: Group) -> StepVerdict:
+    await group.until(lambda: group.coordinator.group.training)
+    shm = group.actors[group.spec.lineup[-1]].agent.shm
+    return await group.until(lambda: read_verdict(shm, group.spec.world_size - 1, group.spec.first_generation))
+
+
+def test_only_the_first_preemption_repeats_a_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    spec = led_spec(tmp_path, snapshot_every_steps=10)
+
+    async def run() -> None:
+        async with coordinated(spec, monkeypatch, SCRIPT) as group:
+            step = await stop(group, preempts=True)
+        assert [found.step for found in catalog(str(tmp_path))] == [step]
+        async with coordinated(following(spec, step), monkeypatch, SCRIPT) as group:
+            verdict = await last_ranks_verdict(group)
+            assert (verdict.verification, verdict.step) == (Verification.EXACT, step)
+            await group.until(lambda: not bases(tmp_path))
+            await stop(group, preempts=True)
+        assert bases(tmp_path) == []
+
+    asyncio.run(run())
+
+
+def test_the_state_before_a_resume_that_differs_outlives_its_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    spec = led_spec(tmp_path, env={"FORGETS": "1"}, keep_last=2, every_steps=7)
+
+    async def run() -> None:
+        async with coordinated(spec, monkeypatch, SCRIPT) as group:
+            step = await stop(group)
+        kept = catalog(str(tmp_path))[0]
+        async with coordinated(following(spec, step), monkeypatch, SCRIPT) as group:
+            assert (await last_ranks_verdict(group)).verification is Verification.DIFFERS
+            step = await stop(group)
+        async with coordinated(following(group.spec, step), monkeypatch, SCRIPT) as group:
+            await group.until(lambda: any(".a3." in url for url in group.coordinator.group.pruned))
+        assert catalog(str(tmp_path))[-1] == kept
+
+    asyncio.run(run())
+
+
+def test_a_sketch_that_arrives_after_the_commit_verifies_the_next_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    spec = led_spec(tmp_path, processes_per_node=2, every_steps=5)
+
+    async def run() -> None:
+        async with coordinated(spec, monkeypatch, SCRIPT) as group:
+            (tmp_path / "work/wait-5").touch()
+            (checkpoint,) = await group.until(lambda: group.coordinator.group.checkpoints)
+            (tmp_path / "work/wait-8").touch()
+            (tmp_path / "work/wait-5").unlink()
+            await group.until(group.actors[0].agent.shares._late_sketches.done)
+        (tmp_path / "work/wait-8").unlink()
+        async with coordinated(following(spec, 8), monkeypatch, SCRIPT) as group:
+            verdict = await last_ranks_verdict(group)
+            assert (verdict.verification, verdict.step) == (Verification.EXACT, checkpoint.step + 1)
+
+    asyncio.run(run())
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("damaged", ["arrays", "sketches"])
+def test_a_damaged_base_costs_only_the_proof(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damaged: str) -> None:
+    spec = led_spec(tmp_path)
+
+    async def run() -> None:
+        async with coordinated(spec, monkeypatch, SCRIPT) as group:
+            step = await stop(group)
+        (base,) = bases(tmp_path)
+        if damaged == "arrays":
+            corrupt_byte(str(base))
+        else:
+            (base / "sketches-0").write_bytes(b"?")
+        async with coordinated(following(spec, step), monkeypatch, SCRIPT) as group:
+            assert (await last_ranks_verdict(group)).verification is Verification.UNVERIFIED
+            report = await group.coordinator.report()
+            assert (report.resumed_step, report.incidents) == (step if damaged == "arrays" else step - 1, ())
+            await group.until(lambda: not bases(tmp_path))
+
+    asyncio.run(run())
