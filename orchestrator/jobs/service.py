@@ -311,7 +311,10 @@ class Service(OnBehalf):
             text = f"{who} shortened the grace period to {grace_s:g} s" if asked else f"{who} cancelled the job"
             return replace(job, desired=Desired.CANCEL, grace_s=grace_s), text
 
-        return self._intend(ref, Verb.CANCEL, Reason.CANCEL_REQUESTED, wanted)
+        job = self._intend(ref, Verb.CANCEL, Reason.CANCEL_REQUESTED, wanted)
+        if job.attempt:  # it may have been suspended, and no attempt will follow
+            self._stored.discard_bases(self._folder_of(job), job.attempt)
+        return job
 
     def suspend(self, ref: str) -> Job:
         """Save a job's state and free its nodes until ``resume``. If an operator suspends another user's job, only operators resume it.

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from keepstep.reasons import Reason
 from keepstep.snapshot.format import age_key, parse_name
@@ -46,7 +46,7 @@ class Listing:
     refused: str | None = None
     run_ended: RunEnded | None = None
     _swept_generation: int | None = None  # the base checkpoints before it were removed
-    _marking: Future[None] | None = None  # of ``Group.kept_step``
+    _marks: dict[int, Future[None]] = field(default_factory=dict)  # the writes, by kept step
 
     def keep_up(self) -> None:
         """Drop the listing and the base checkpoint when the recovery is over, and mark a kept step. Call this after each decision."""
@@ -56,9 +56,13 @@ class Listing:
         if group.stage in (Stage.TRAINING, Stage.CLOSING) and group.generation != self._swept_generation:
             self._swept_generation = group.generation  # if this fails, the next generation tries again
             start_thread(remove_bases, self.spec.storage_url, self.spec.attempt, group.generation)
-        is_unmarked = self._marking is None or (self._marking.done() and self._marking.exception() is not None)
-        if group.kept_step is not None and is_unmarked:
-            self._marking = start_thread(mark_kept, self.spec.storage_url, group.kept_step)
+        if group.kept_step is not None:
+            self._mark_kept(group.kept_step)
+
+    def _mark_kept(self, step: int) -> None:
+        write = self._marks.get(step)
+        if write is None or (write.done() and write.exception()):
+            self._marks[step] = start_thread(mark_kept, self.spec.storage_url, step)
 
     async def read(self, asked_at: float) -> None:
         """List the checkpoints. Errors are kept in ``problem`` and ``refused``."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from typing import TypeVar
 
 from keepstep.snapshot.tree import StateError
@@ -12,6 +13,7 @@ from orchestrator.ports import Archive
 from workers.checkpoint import archive as archives
 from workers.checkpoint import catalog
 from workers.checkpoint.storage import local_path, open_folder, unusable
+from workers.checkpoint.verification_files import remove_bases
 from workers.contract.agent_messages import Unfit
 from workers.contract.messages import CheckpointRecord
 from workers.system.background import Calls
@@ -30,6 +32,7 @@ class StoredCheckpoints:
         self._verifications = Calls(READERS)  # separate, because each takes minutes
         self._trials = Calls(READERS)  # separate, because every submit needs one
         self._listings = Calls(READERS)  # separate, because the control loop needs them when jobs end
+        self._cleanups = Calls()
 
     def unusable(self, url: str) -> str | None:
         """Return why ``url`` cannot be used as storage, with the remedy; None: no problem found."""
@@ -88,6 +91,11 @@ class StoredCheckpoints:
         held: list[int] = []
         size, chunks = self._answer(lambda: archives.archive(url, held.append), damage=ValueError)
         return Archive(size, _checked(chunks), sum(held))
+
+    def discard_bases(self, url: str, last_attempt: int) -> None:
+        """Remove a job's base checkpoints in the background. If that fails, they go with its folder."""
+        with suppress(TimeoutError, RuntimeError):
+            self._cleanups.begin(remove_bases, url, last_attempt + 1, 0)
 
     def remove_folder(self, url: str) -> None:
         """Remove a job's folder with its checkpoints, logs and working directory, if it exists."""
