@@ -6,7 +6,6 @@ If the job will resume, a base checkpoint may follow. See ``keepstep.snapshot.fo
 
 from __future__ import annotations
 
-from collections import Counter
 from dataclasses import replace
 
 from keepstep.reasons import Reason
@@ -50,10 +49,9 @@ def _save_base(group: Group, seen: Observation) -> tuple[Action, ...] | None:
     newest = group.checkpoints[-1] if group.checkpoints else None
     if newest is None or newest.generation != group.generation or newest.url in group.damaged:
         return None
-    statuses = [a.status for a in seen.agents if a.status]
-    holders_by_step = Counter(held.step for status in statuses for held in status.holdings if held.valid)
-    headers = [header for status in statuses for header in status.sketches if holders_by_step[header.base_step] == group.spec.world_size]
-    step = repeat_base(newest.step, headers)
+    headers = [header for agent in seen.agents if agent.status for header in agent.status.sketches]
+    complete = {step for step in {header.base_step for header in headers} if is_in_all_slots(group, seen, step)}
+    step = repeat_base(newest.step, [header for header in headers if header.base_step in complete])
     return None if step is None else (SaveCheckpoint(group.generation, step, is_base=True),)
 
 

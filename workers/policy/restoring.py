@@ -177,7 +177,8 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
     if (group.move is not None or group.unfetched) and (recovery is None or recovery.incident.cause == Cause.SICK_NODE):
         group = group.say(now, EventReason.RESTORING, _moved_text(group, restore))
     elif recovery is None and restore.source == Source.STORAGE:
-        group = group.say(now, EventReason.RESTORING, f"resuming from the checkpoint of step {restore.step}")
+        repeat = f", by way of step {restore.step} to verify the resume" if restore.newest_step else ""
+        group = group.say(now, EventReason.RESTORING, f"resuming from the checkpoint of step {restore.reached_step}{repeat}")
     group = replace(
         group.go(Stage.LAUNCHING, now),
         move=None,
