@@ -45,6 +45,7 @@ class Handover:
     restored: list[tuple[list[str], int]] | None = None  # key and steps of each stage in the restored state, once it has been read
     barriers: int = 0  # number passed
     failed_label: str = ""  # of the newest stage whose process has ended with an error
+    stopped_from: int | None = None  # if a stop has interrupted the newest stage: ``step`` when that began
 
     def write(self, shm: Path, rank: int) -> None:
         """Raises OSError."""

@@ -294,6 +294,8 @@ class Stages:
         elif self._all and shm is not None and not stopped:
             with contextlib.suppress(OSError):
                 note_finished(shm, self.caller.key)
+        if self._all and stopped:
+            handover.stopped_from = handover.step
         handover.step, self._all, self._saved_last = job_steps, [], True
         self._write(Outcome.STOPPED if stopped else Outcome.FINISHED)
 

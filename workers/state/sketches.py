@@ -37,6 +37,7 @@ class _StageBoundary:
     """The part of a rank's ``Handover`` that says at which step its newest stage began or ended."""
 
     step: int
+    stopped_from: int | None = None
 
 
 def list_sketches(shm: Path, ranks: Iterable[int]) -> tuple[SketchHeader, ...]:
@@ -48,7 +49,8 @@ def list_sketches(shm: Path, ranks: Iterable[int]) -> tuple[SketchHeader, ...]:
 def _usable_headers(shm: Path, rank: int) -> Iterator[SketchHeader]:
     """Leave out sketches whose snapshot is gone, and those of a stage that has ended: the script may not enter it again."""
     try:
-        boundary = read_rank_json(NodeFiles(shm).stages(rank), _StageBoundary).step
+        stage = read_rank_json(NodeFiles(shm).stages(rank), _StageBoundary)
+        boundary = stage.step if stage.stopped_from is None else stage.stopped_from  # a stopped stage continues
     except (OSError, ValueError):
         boundary = 0
     for step, sketch in read_sketches(shm, rank).items():
