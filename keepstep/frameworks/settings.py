@@ -183,11 +183,6 @@ class Settings:
         arguments = self._argument_changes if self.is_other_job else []
         return [change.name for change in self._optimizer_changes + arguments][:LISTED]
 
-    @property
-    def differing_names(self) -> list[str]:
-        """All settings that the script has built differently this time."""
-        return [change.name for change in self._optimizer_changes + self._argument_changes][:LISTED]
-
     def events(self) -> list[tuple[EventReason, str]]:
         """Return what the job should report. Call it once, in the first step."""
         self._old = {}
