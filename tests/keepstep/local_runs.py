@@ -51,3 +51,14 @@ def staged(shm: Path, url: str, step: int, ranks: int) -> tuple[Path, dict[str, 
     (folder := shm / f"for-{ranks}").mkdir()
     assert stage(url, folder, "staged", list(range(ranks)), ranks) is None
     return folder, {"step": step, "source": "storage", "staged": "staged"}
+
+
+def read_verifications(shm: Path, ranks: int) -> list[str]:
+    """Return each rank's newest verdict as "exact: Step 3 had ..."."""
+    verdicts = (json.loads((shm / f"verification-{rank}.json").read_text()) for rank in range(ranks))
+    return [f"{verdict['verification']}: {verdict['detail']}" for verdict in verdicts]
+
+
+def assert_verified(shm: Path, ranks: int) -> None:
+    found = read_verifications(shm, ranks)
+    assert all(text.startswith("exact: ") for text in found), found

@@ -12,8 +12,10 @@ from safetensors.torch import load_file
 
 import keepstep
 from keepstep.protocol.notes import notes
+from keepstep.protocol.verification import read_sketches
+from keepstep.snapshot.slots import holdings
 from tests.keepstep.frameworks.exact_resume import newest_complete_step, step_lines
-from tests.keepstep.local_runs import store_checkpoint
+from tests.keepstep.local_runs import assert_verified, store_checkpoint
 from tests.keepstep.warm import Warm
 
 
@@ -45,12 +47,21 @@ class ShardedRuns:
             assert step_lines(self.run(f"{args} kill:{kill}", after, -9)).items() <= straight.items()
             after = newest_complete_step(self.shm, self.ranks)
             assert after == saved
+        after, is_sketched = self._find_repeat(after)
         last = self.run(args, after)
+        if is_sketched:
+            assert_verified(self.shm, self.ranks)
         assert list(step_lines(last).items()) == list(step_lines(straight).items())[after:]
         assert last["result="] == straight["result="]
         assert not self.warnings()
         self._assert_export(len(step_lines(straight)))
         return straight
+
+    def _find_repeat(self, newest: int) -> tuple[int, bool]:
+        """Return the step from which a first recovery resumes, and whether all ranks have its sketch."""
+        held = ({each.step for each in holdings(self.shm, [rank], verify=False)} for rank in range(self.ranks))
+        sketched = set.intersection(*(steps & set(read_sketches(self.shm, rank)) for rank, steps in enumerate(held)))
+        return max(sketched, default=newest), bool(sketched)
 
     def _assert_export(self, step: int) -> None:
         url = store_checkpoint(self.shm, self.out / "storage", step, self.ranks)

@@ -12,6 +12,7 @@ import pytest
 
 from keepstep.protocol.notes import notes
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, Group
+from tests.keepstep.local_runs import assert_verified
 from tests.keepstep.restored import read_snapshot
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.trial import try_share
@@ -46,6 +47,7 @@ def test_flax_and_optax_resume_exactly_also_with_other_ranks(shm: Path, tmp_path
         for resumed, expected in zip(two.wait([0, 0]), straight, strict=True):
             assert [resumed[f"step={step}"] for step in range(4, 9)] == [expected[f"step={step}"] for step in range(4, 9)]
             assert "compiled=0" in resumed.keys() - expected.keys()
+        assert_verified(shm, 2)
 
         assert stage(record.url, shm, "staged", [0], 1) is None
         staged = {"step": 4, "source": "storage", "staged": "staged"}

@@ -1,0 +1,77 @@
+"""Which differences between two runs of a step count as rounding, and which as a fault."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+from keepstep.verification.comparison import compare_step
+from keepstep.verification.sketch import Kind, Reading, Sample, pack_sample, unpack_sample
+
+WEIGHTS, UPDATE, NOISE = np.random.default_rng(0).normal(size=(3, 256))
+ONE_ROW = np.arange(256) < 8
+
+
+def make_sample(update: Any = UPDATE, other: Any = UPDATE, bias: Any = UPDATE, rate: float = 0.9, seconds: float = 2.0) -> Sample:
+    return {
+        "model/first": Reading(Kind.WEIGHT, WEIGHTS + update * 0.01, 2**-23),
+        "model/second": Reading(Kind.WEIGHT, WEIGHTS + other * 0.01, 2**-23),
+        "model/third": Reading(Kind.WEIGHT, WEIGHTS - other * 0.01, 2**-23),
+        "model/bias": Reading(Kind.MINOR, WEIGHTS + bias * 0.01, 2**-23),
+        "optimizer/lr": Reading(Kind.RATE, rate),
+        "timer/seconds": Reading(Kind.NUMBER, seconds),
+    }
+
+
+BEFORE = make_sample(0, 0, 0, 1.0, 1.0)
+ROUNDED = UPDATE + NOISE / 256
+
+
+@pytest.mark.parametrize(
+    ("repeated", "verification", "text"),
+    [
+        (make_sample(), "exact", "bit for bit, in samples of model, optimizer"),
+        (make_sample(seconds=7.0), "exact", "timer/seconds (2, now 7)"),
+        (make_sample(ROUNDED, ROUNDED), "close", "% of its update"),
+        (make_sample(ROUNDED, ROUNDED, bias=NOISE), "close", "% of its update"),
+        (make_sample(UPDATE * 1.02), "unverified", "model/first, by 2.0 %"),
+        (make_sample(UPDATE * 1.1, ROUNDED), "unverified", "rounding or a small fault"),
+        (make_sample(UPDATE + ONE_ROW * 2), "unverified", "model/first"),
+        (make_sample(UPDATE * 1.1), "differs", "model/first, by 10.0 %"),
+        (make_sample(NOISE, ROUNDED), "differs", "model/first"),
+        (make_sample(other=0), "differs", "model/second, by 100.0 %"),
+        (make_sample(bias=NOISE), "differs", "model/bias"),
+        (make_sample(UPDATE * np.nan), "differs", "model/first"),
+        (make_sample(ROUNDED, ROUNDED, rate=0.91), "differs", "optimizer/lr (0.9, now 0.91)"),
+        ({}, "unverified", "changed nothing"),
+    ],
+)
+def test_verdicts(repeated: Sample, verification: str, text: str) -> None:
+    result = compare_step(BEFORE, make_sample(), repeated)
+    assert result.verification == verification
+    assert text in result.detail
+
+
+def test_a_step_without_an_update_proves_nothing() -> None:
+    assert compare_step(BEFORE, make_sample(0, 0), make_sample(0, 0)).verification == "unverified"
+
+
+def test_a_coarse_type_can_hide_the_answer() -> None:
+    samples = ({"model/w": Reading(Kind.WEIGHT, (1 + (np.arange(256) < count) / 1024).astype(np.float16), 2**-10)} for count in (0, 3, 6))
+    assert compare_step(*samples).verification == "unverified"
+
+
+@pytest.mark.parametrize(("total", "loss", "verification"), [(2.0, 5.0, "exact"), (3.0, 5.0, "differs"), (2.0, 9.0, "unverified")])
+def test_without_arrays_the_numbers_decide(total: float, loss: float, verification: str) -> None:
+    pairs = (1.0, 6.0), (2.0, 5.0), (total, loss)
+    samples = ({"state/total": Reading(Kind.NUMBER, number), "loss": Reading(Kind.HINT, hint)} for number, hint in pairs)
+    assert compare_step(*samples).verification == verification
+
+
+def test_packing_keeps_every_bit() -> None:
+    sample = make_sample(seconds=float("nan")) | {"a\nb": Reading(Kind.ARRAY, np.arange(11, dtype=np.uint8))}
+    unpacked, rest = unpack_sample(pack_sample(sample) + b"rest")
+    assert rest == b"rest"
+    np.testing.assert_equal(unpacked, sample)

@@ -1,0 +1,107 @@
+"""A rank records the step after each snapshot, compares its repetition, and says why if it cannot."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from keepstep.protocol.verification import read_sketches
+from keepstep.run import Run
+from tests.keepstep.local_runs import assert_verified, plain_run, read_verifications
+
+
+@pytest.fixture(autouse=True)
+def named_stage(alone: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KEEPSTEP_STAGE", "training")
+
+
+def train(shm: Path, after: int, until: int, generation: int = 0, scale: float = 1.0, window: int = 1, **variables: str) -> Run:
+    restore = json.dumps({"step": after, "source": "memory"} if after else None)
+    run = plain_run(shm, KEEPSTEP_RESTORE=restore, KEEPSTEP_GENERATION=str(generation), **variables)
+    state = run.restore(state={"weights": np.ones((40, 40))}).state
+    while run.steps < until:
+        if (run.steps + 1) % window == 0:
+            state["weights"] += scale * np.random.default_rng(run.steps).normal(size=(40, 40))
+        run.step()
+    return run
+
+
+def test_after_one_passed_resume_no_repeat_is_wanted(shm: Path) -> None:
+    assert train(shm, 0, 9)._session.snapshots.verifier.wants_repeat
+    train(shm, 8, 20, 1)
+    assert_verified(shm, 1)
+    assert read_sketches(shm, 0)[19].header.last_verification == "exact"
+    for sketch in shm.glob("sketch-*"):  # as on a new node
+        sketch.unlink()
+    assert not train(shm, 20, 21, 2)._session.snapshots.verifier.wants_repeat
+    assert "An earlier resume of this stage was exact" in read_verifications(shm, 1)[0]
+
+
+def test_another_result_names_its_part(shm: Path) -> None:
+    train(shm, 0, 9)
+    assert train(shm, 8, 9, 1, scale=1.5)._session.snapshots.verifier.wants_repeat
+    (text,) = read_verifications(shm, 1)
+    assert text.startswith("differs: Step 9")
+    assert "state/weights, by 50.0 %" in text
+
+
+def test_steps_without_an_update_are_passed_over(shm: Path) -> None:
+    train(shm, 0, 15, window=4, KEEPSTEP_SNAPSHOT_EVERY="8")
+    train(shm, 8, 15, 1, scale=2.0, window=4, KEEPSTEP_SNAPSHOT_EVERY="8")
+    assert read_verifications(shm, 1)[0].startswith("differs: Step 12")
+
+
+def test_the_sketch_of_a_checkpoint_outlives_later_ones(shm: Path) -> None:
+    train(shm, 0, 39, KEEPSTEP_EVERY_STEPS="20")
+    assert read_sketches(shm, 0).keys() >= {20, 38}
+
+
+def test_the_sketch_of_another_history_is_not_compared(shm: Path) -> None:
+    train(shm, 0, 9)
+    stale = {file: file.read_bytes() for file in shm.glob("sketch-*")}
+    train(shm, 0, 9, 1, scale=2.0)
+    for file, data in stale.items():
+        file.write_bytes(data)
+    train(shm, 8, 9, 2, scale=2.0)
+    assert read_verifications(shm, 1)[0].startswith("unverified")
+
+
+def test_a_damaged_sketch_is_not_compared(shm: Path) -> None:
+    train(shm, 0, 9)
+    for file in shm.glob("sketch-*"):
+        file.write_bytes(file.read_bytes()[:-1000] + bytes(1000))
+    train(shm, 8, 9, 1)
+    assert read_verifications(shm, 1)[0].startswith("unverified")
+
+
+def test_a_retry_may_train_differently(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    train(shm, 0, 9)
+    monkeypatch.setenv("KEEPSTEP_JOB_ID", "retry")
+    train(shm, 8, 9, 1, scale=2.0)
+    assert read_verifications(shm, 1)[0].startswith("unverified: The state comes from another job")
+
+
+def test_a_job_that_skips_verification_records_nothing(shm: Path) -> None:
+    train(shm, 0, 3, KEEPSTEP_VERIFIES="False")
+    assert not read_sketches(shm, 0)
+
+
+def test_a_part_that_cannot_be_read_between_snapshots_does_no_harm(shm: Path) -> None:
+    run = plain_run(shm, KEEPSTEP_SNAPSHOT_EVERY="4")
+
+    class Busy:
+        def state_dict(self) -> dict[str, Any]:
+            if run.steps == 5:
+                raise RuntimeError("busy")
+            return {"count": run.steps}
+
+        def load_state_dict(self, state: Any) -> None: ...
+
+    run.restore(busy=Busy())
+    for _ in range(6):
+        run.step()
+    assert read_sketches(shm, 0)[4].header.step == 6
