@@ -18,9 +18,10 @@ import tempfile
 import time
 from collections import Counter, defaultdict
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from pydoc_data.topics import topics
-from statistics import median
+from typing import Any
 
 import torch
 from torch import nn
@@ -37,6 +38,7 @@ TEXT = torch.tensor(list(" ".join(topics.values()).encode()))
 LENGTH, BATCH, STEPS_APART = 8, 16, 7
 FAULTS = ("optimizer", "schedule", "random state", "data order", "replay buffer")
 RIGHT_PER_ROUND = 10
+COST_STEPS, STEP_S = 64, 0.2
 
 
 @dataclass(frozen=True)
@@ -57,9 +59,9 @@ SETUPS = {
 }
 
 
-def start_run(shm: Path, step: int = 0) -> Run:
+def start_run(shm: Path, step: int = 0, every: str = "1") -> Run:
     StatusPage.create(NodeFiles(shm).status_page(0), 0, 0)
-    variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1"}
+    variables = {"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": every}
     if step:
         variables |= {"KEEPSTEP_GENERATION": "1", "KEEPSTEP_RESTORE": json.dumps({"step": step, "source": "memory"})}
     environment = read_environment(variables)
@@ -136,24 +138,34 @@ def count_verdicts(setup: Setup, rounds: int, right_per_round: int = RIGHT_PER_R
     return counts
 
 
-def measure_cost(steps: int = 100) -> float:
-    """Return the median seconds that a sketch adds to a step, for 192 tensors of 13 million weights. Each update empties the caches."""
+def measure_cost(layers: int, every: str) -> tuple[float, int]:
+    """Return the share of the steps' time that sketches take, and the steps between snapshots. A layer has 12 tensors and 0.8 M weights."""
     with tempfile.TemporaryDirectory(dir="/dev/shm") as shm:
-        run = start_run(Path(shm))
-        model = nn.Sequential(*(nn.TransformerEncoderLayer(256, 4, 1024) for _ in range(16))).to(run.device)
+        run = start_run(Path(shm), every=every)
+        model = nn.Sequential(*(nn.TransformerEncoderLayer(256, 4, 1024) for _ in range(layers))).to(run.device)
         optimizer = torch.optim.AdamW(model.parameters())
         run.restore(model=model, optimizer=optimizer, schedule=torch.optim.lr_scheduler.StepLR(optimizer, 10), data=Batches(100, 1))
-        stage, verifier, seconds = run._session.stage, run._session.snapshots.verifier, []
+        snapshots, seconds = run._session.snapshots, [0.0]
+
+        def call_timed(method: Any, *args: Any) -> None:
+            begun = time.thread_time()
+            method(*args)
+            seconds.append(time.thread_time() - begun)
+
+        for name in "step_finished", "snapshot_begins":
+            setattr(snapshots.verifier, name, partial(call_timed, getattr(snapshots.verifier, name)))
         for param in model.parameters():
             param.grad = torch.ones_like(param)
-        for _ in range(steps):
-            optimizer.step()
-            stage.count_step({})
-            begun = time.thread_time()
-            verifier.step_finished({"loss": 1.0}, 0.2)
-            verifier.snapshot_begins((), is_pinned=False)
-            seconds.append(time.thread_time() - begun)
-    return median(seconds)
+        for _ in "warm up", "measure":
+            seconds.clear()
+            for _step in range(COST_STEPS):
+                end = time.monotonic() + STEP_S
+                optimizer.step()
+                while time.monotonic() < end:
+                    torch.ones(256, 256) @ torch.ones(256, 256)
+                run.step(loss=1.0)
+        run._session.end_stage()
+    return sum(seconds) / COST_STEPS / STEP_S, snapshots.interval.every
 
 
 def main() -> None:
@@ -163,8 +175,9 @@ def main() -> None:
     options = parser.parse_args()
     os.environ["KEEPSTEP_STAGE"] = "training"  # it resumes from another place in this file
     if options.cost:
-        seconds = measure_cost()
-        print(f"A sketch at every step takes {seconds * 1000:.2f} ms, or {seconds / 0.2:.2%} of a step of 200 ms")
+        for layers, every in (16, "auto"), (1, "auto"), (1, "1"):
+            share, interval = measure_cost(layers, every)
+            print(f"{layers:2} layers, snapshots every {every} ({interval} steps): sketches take {share:.2%} of steps of {STEP_S} s")
         return
     for name, setup in SETUPS.items():
         for fault, verdicts in count_verdicts(setup, options.rounds).items():

@@ -29,6 +29,7 @@ class Distance(NamedTuple):
     path: str
     kind: Kind
     is_equal: bool
+    raw: float
     total: float  # beyond ``resolution``
     resolution: float  # the spacing of its type
     trimmed: float | None  # without the eighth of the elements that differ most. None if rounding could dominate it
@@ -68,7 +69,7 @@ def measure_distance(path: str, before: Reading | None, first: Reading, repeated
     """A value that is new in this step, or has another size than before, counts as changed from zero."""
     old, new = _to_floats(first), _to_floats(repeated)
     if len(old) != len(new):
-        return Distance(path, first.kind, False, math.inf, 0.0, None)
+        return Distance(path, first.kind, False, math.inf, math.inf, 0.0, None)
     base = _to_floats(before) if before is not None and np.size(before.values) == len(old) else np.zeros(len(old))
     changed = (old != base) | (new != base)
     change, error = abs(old - base)[changed], abs(new - old)[changed]
@@ -78,7 +79,9 @@ def measure_distance(path: str, before: Reading | None, first: Reading, repeated
         kept = np.argsort(error)[: -(len(error) // 8 + 2)]
         trimmed = _divide_sums(error[kept], change[kept])
     total = _divide_sums((error - spacing).clip(0), change)
-    return Distance(path, first.kind, are_equal(first, repeated), total, _divide_sums(spacing, change), trimmed)
+    return Distance(
+        path, first.kind, are_equal(first, repeated), _divide_sums(error, change), total, _divide_sums(spacing, change), trimmed
+    )
 
 
 def judge_distances(distances: list[Distance]) -> tuple[Verification, Distance | None]:
@@ -89,17 +92,24 @@ def judge_distances(distances: list[Distance]) -> tuple[Verification, Distance |
     for each in unequal:
         if each.kind is Kind.RATE and each.total >= DIFFERS:
             return Verification.DIFFERS, each
-    trimmed = {each: each.trimmed for each in unequal if each.trimmed is not None}
-    if trimmed:  # kernels may round in other ways, and then small arrays prove nothing
-        if median(trimmed.values()) >= DIFFERS or max(trimmed.values()) >= DIFFERS_ALONE:
-            return Verification.DIFFERS, next(each for each in trimmed if trimmed[each] >= DIFFERS)
-        is_close = all(trimmed[each] <= CLOSE and each.total < DIFFERS for each in trimmed)
-        return Verification.CLOSE if is_close else Verification.UNVERIFIED, max(trimmed, key=_pick_figure)
+    if large := [each for each in unequal if each.trimmed is not None]:  # kernels may round in other ways; then small ones prove nothing
+        return _judge_large_arrays(large)
     for each in unequal:
         if each.total >= DIFFERS:
             return Verification.DIFFERS, each
     worst = max(unequal, key=lambda each: each.total + each.resolution)
     return Verification.CLOSE if worst.total + worst.resolution <= CLOSE else Verification.UNVERIFIED, worst
+
+
+def _judge_large_arrays(unequal: list[Distance]) -> tuple[Verification, Distance]:
+    trimmed = {each: each.trimmed for each in unequal if each.trimmed}  # a coarse type leaves most elements equal
+    if trimmed and (median(trimmed.values()) >= DIFFERS or max(trimmed.values()) >= DIFFERS_ALONE):
+        return Verification.DIFFERS, next(each for each in trimmed if trimmed[each] >= DIFFERS)
+    ordered = sorted(unequal, key=lambda each: each.raw)
+    typical = ordered[(len(ordered) - 1) // 2]
+    if typical.raw <= CLOSE and all(trimmed.get(each, 0.0) <= CLOSE and each.total < DIFFERS for each in unequal):
+        return Verification.CLOSE, typical
+    return Verification.UNVERIFIED, ordered[-1]
 
 
 def _to_floats(reading: Reading) -> Any:
@@ -113,17 +123,13 @@ def _divide_sums(parts: Any, whole: Any) -> float:
     return float(parts.sum()) / float(whole.sum()) if whole.any() else math.inf
 
 
-def _pick_figure(distance: Distance) -> float:
-    return max(distance.total, distance.trimmed or 0.0)
-
-
 def _describe_result(result: Verification, decisive: Distance | None, deciding: list[Distance], first: Sample, repeated: Sample) -> str:
     parts = ", ".join(dict.fromkeys(each.path.partition("/")[0] for each in deciding))
     if decisive is None:
         return f"had the same result as before the restart, bit for bit, in samples of {parts}"
-    figure = _pick_figure(decisive)
+    figure = decisive.raw
     if result is Verification.CLOSE:
-        return f"had the same result as before the restart, within {figure * 100:.2g} % of its update, in samples of {parts}"
+        return f"had the same result as before the restart, apart from rounding ({figure * 100:.2g} % of its update), in samples of {parts}"
     value = _describe_values(decisive.path, first, repeated)
     if np.size(first[decisive.path].values) > 1 and 0 < figure < math.inf:
         value += f", by {figure * 100:.1f} % of its update"

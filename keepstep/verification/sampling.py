@@ -88,8 +88,10 @@ def _find_epsilon(dtype: Any) -> float:
 
 def _take_torch(tensor: Any) -> Any:
     torch = sys.modules["torch"]
-    tensor = local(tensor)
-    if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
+    plain = torch.Tensor, torch.nn.Parameter
+    if type(tensor) not in plain or hasattr(tensor, "ds_tensor"):
+        tensor = local(tensor)
+    if type(tensor) not in plain:
         return None
     try:
         if not tensor.data_ptr() or (tensor.storage_offset() and not tensor.untyped_storage().size()):  # FSDP frees what it has gathered

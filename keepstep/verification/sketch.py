@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import struct
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from keepstep.compat import StrEnum
@@ -31,37 +33,38 @@ Sample = dict[str, Reading]  # by path, which starts with the name of a part
 
 
 def pack_sample(sample: Sample) -> bytes:
-    """Return a line of JSON with a row for each reading, followed by the arrays."""
-    rows, arrays = [], []
+    """Return a line of JSON with a row for each reading, followed by the values."""
+    rows, chunks = [], []
     for path, (kind, values, epsilon) in sample.items():
-        if not isinstance(values, float):
-            arrays.append(values.tobytes())
-            values = values.dtype.char, len(values)
-        rows.append((path, kind, values, epsilon))
-    return b"".join([json.dumps(rows).encode(), b"\n", *arrays])
+        chunks.append(_to_bytes(values))
+        rows.append((path, kind, epsilon, "d" if isinstance(values, float) else values.dtype.char, len(chunks[-1])))
+    return b"".join([_encode_rows(tuple(rows)), *chunks])
+
+
+@lru_cache(maxsize=4)  # they rarely change
+def _encode_rows(rows: tuple[Any, ...]) -> bytes:
+    return json.dumps(rows).encode() + b"\n"
 
 
 def unpack_sample(data: bytes) -> tuple[Sample, bytes]:
-    """Return the first sample in ``data``, and the bytes after it. Raises ValueError, TypeError."""
+    """Return the first sample in ``data``, and the bytes after it. A float becomes an array. Raises ValueError, TypeError."""
     import numpy as np
 
     line, _, data = data.partition(b"\n")
-    sample, offset = {}, 0
-    for path, kind, values, epsilon in json.loads(line):
-        if isinstance(values, list):
-            values = np.frombuffer(data, values[0], values[1], offset)
-            offset += values.nbytes
-        sample[path] = Reading(Kind(kind), values, float(epsilon))
-    return sample, data[offset:]
+    sample = {}
+    for path, kind, epsilon, dtype, size in json.loads(line):
+        sample[path] = Reading(Kind(kind), np.frombuffer(data[:size], dtype), float(epsilon))
+        data = data[size:]
+    return sample, data
 
 
 def are_equal(first: Reading, second: Reading) -> bool:
     """Compare bit for bit, so that NaN equals itself."""
-    return _read_bits(first.values) == _read_bits(second.values)
+    return _to_bytes(first.values) == _to_bytes(second.values)
 
 
-def _read_bits(values: Any) -> object:
-    return values.hex() if isinstance(values, float) else values.tobytes()
+def _to_bytes(values: Any) -> bytes:
+    return struct.pack("d", values) if isinstance(values, float) else values.tobytes()
 
 
 def has_trained(before: Sample, after: Sample) -> bool:

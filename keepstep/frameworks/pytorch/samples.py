@@ -42,7 +42,9 @@ def choose_from_optimizer(optimizer: Any) -> Selection:
     """Choose the rates, and the first state of two matrices. A momentum shows another batch far more clearly than the weights do."""
     groups = enumerate(optimizer.param_groups)
     params = {(i, j): param for i, group in groups for j, param in enumerate(group["params"]) if optimizer.state.get(param)}
-    places = [place for place, kind in choose_arrays(params, Kind.ARRAY, 2).items() if kind is Kind.ARRAY]
+    places = [place for place, kind in choose_arrays(params, Kind.ARRAY).items() if kind is Kind.ARRAY]
+    if len(places) == MAJOR_ARRAYS:
+        places = places[1:-1]  # a batch touches few rows of an embedding or a head
 
     def select(part: Any) -> Leaves:
         yield from _select_rates(part.param_groups)

@@ -25,6 +25,16 @@ def test_data_parallel_ranks(warm: Warm, shm: Path) -> None:
     kill_and_repeat(warm, shm, 2, "train_parts.py 4 window batches", "kill:1:2")
 
 
+def test_fully_sharded_ranks(warm: Warm, shm: Path) -> None:
+    warm.run(shm, 2, "train_sharded.py 3 fsdp", [0, 0])
+    warm.run(shm, 2, "train_sharded.py 3 fsdp", [0, 0], {"step": 2, "source": "memory"})
+    assert_verified(shm, 2)
+
+
+def test_keras_on_two_devices(warm_tensorflow: Warm, shm: Path) -> None:
+    kill_and_repeat(warm_tensorflow, shm, 1, "train_keras.py 1", "kill:5", KEEPSTEP_FRAMEWORK="tensorflow", KEEPSTEP_DEVICES="2")
+
+
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
 def test_trainers(warm_trainers: Warm, shm: Path, tmp_path: Path, library: str) -> None:
     kill_and_repeat(warm_trainers, shm, 1, f"train_trainers.py {library}", "kill:4", OUT=str(tmp_path), TORCHELASTIC_RUN_ID="test")
