@@ -34,7 +34,7 @@ def wait_held(job: Job, step: int) -> None:
 def assert_undisturbed(job: Job, script: str, home: Path, **env: str) -> None:
     """Compare the job with a run that has no server, no snapshots and no kills."""
     assert job.wait(180)["state"] == "SUCCEEDED", job.log(0) + job.log(1)
-    assert not {"StateNotSaved", "StateChanged"} & set(job.reasons())
+    assert not {"StateNotSaved", "StateChanged", "ResumeDiffers"} & set(job.reasons())
     with closing(Warm(home, str(JOBS / script), **env)) as plain:
         plain.run(None, 2, "", [0, 0])
         assert [weights(job)] == re.findall(r"^weights=(\w+)$", plain.text(0), re.M)
@@ -42,7 +42,8 @@ def assert_undisturbed(job: Job, script: str, home: Path, **env: str) -> None:
 
 
 def recoveries(job: Job) -> list[tuple[str, str, int]]:
-    return [(incident["cause"], incident["restored_from"], incident["resumed_step"]) for incident in job.items("incidents")]
+    """Return the cause, the source and the newest step that was not lost."""
+    return [(each["cause"], each["restored_from"], each["resumed_step"] + each["verification_steps"]) for each in job.items("incidents")]
 
 
 def assert_survives_a_lost_rank_and_node(server: Server, script: str, home: Path, **env: str) -> None:

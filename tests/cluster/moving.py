@@ -53,6 +53,7 @@ def finish(job: Job) -> int:
     ended = job.wait(120)
     assert (ended["state"], ended["attempt"]) == ("SUCCEEDED", 1)
     assert not (job.home / "work" / "beside").exists(), "two copies of a rank ran at the same time"
+    assert not job.messages("ResumeDiffers")
     used: dict[int, dict[int, list[int]]] = defaultdict(lambda: defaultdict(list))
     for step, generation, _, samples in sorted(map(json.loads, (job.home / "work" / "samples").read_text().splitlines())):
         used[step][generation] += samples

@@ -32,7 +32,7 @@ def test_a_mirrored_fit_survives_a_kill_in_the_middle_of_an_epoch(server: Server
     kill(job.pid(0))
     assert [each.wait(180)["state"] for each in (job, undisturbed)] == ["SUCCEEDED"] * 2
     (incident,) = job.items("incidents")
-    assert (incident["restored_from"], incident["resumed_step"]) == ("memory", 7)
+    assert (incident["restored_from"], incident["resumed_step"] + incident["verification_steps"]) == ("memory", 7)
     assert weights(job) == weights(undisturbed)
 
 

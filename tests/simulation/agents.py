@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
+from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import StoredSnapshot
 from workers.agent.coordinator_state import Kept
@@ -23,6 +24,7 @@ from workers.contract.agent_messages import (
     Holder,
     Link,
     Member,
+    MergedVerdict,
     OwnSource,
     ProcessStack,
     RankStacks,
@@ -109,6 +111,10 @@ class SimAgent:
     fenced: int = -1  # newest generation that was ended: it is not launched any more
     ranks: list[SimRank] = field(default_factory=list)
     snapshot: int | None = None
+    older: set[int] = field(default_factory=set)  # steps in the other slots
+    sketch: SketchHeader | None = None
+    verdict: MergedVerdict | None = None
+    last_verification: Verification | None = None
     pinned: int | None = None  # a step that is kept until it is in storage
     damaged: bool = False  # the part of the snapshot that all nodes share
     large: bool = False  # its snapshots are not verified when ranks stop
@@ -141,6 +147,10 @@ class SimAgent:
         return self.spec.ranks_on(self.index)
 
     @property
+    def steps(self) -> set[int]:
+        return set() if self.snapshot is None else {self.snapshot, *self.older}
+
+    @property
     def inbox(self) -> InboxAddress:
         return InboxAddress(self.node_id, self.incarnation, str(self.index))
 
@@ -157,8 +167,21 @@ class SimAgent:
 
     def loses_memory(self) -> None:
         """Its machine went away, or its shared memory was cleaned."""
-        self.snapshot = self.pinned = self.gathered = self.parity = None
-        self.copies, self.wiped = set(), True
+        self.snapshot = self.pinned = self.gathered = self.parity = self.sketch = None
+        self.copies, self.older, self.wiped = set(), set(), True
+
+    def take_snapshot(self, step: int) -> None:
+        self.snapshot, self.older = step, {step - 1, self.pinned or 0} - {0}
+        self.sketch = SketchHeader(step - 1, step, self.generation, self.spec.world_size, 0.5, self.last_verification)
+
+    def compare(self, result: Verification) -> None:
+        """Give the verdict of this generation's first step."""
+        if self.verdict or self.restore is None or self.restore.source is Source.NONE:
+            return
+        step = self.sketch.step if self.sketch and self.sketch.base_step == self.restore.step and self.restore.held_step else None
+        self.last_verification = result if step else self.last_verification
+        verdict = StepVerdict(self.generation, result if step else Verification.UNVERIFIED, step, "As simulated")
+        self.verdict = MergedVerdict(verdict, self.numbers[0], len(self.numbers), len(self.numbers) if step else 0)
 
     def protect(self, step: int) -> None:
         covers = tuple(zip_longest(*(member.ranks for member in self.parity_group)))
@@ -170,34 +193,38 @@ class SimAgent:
         self._empty_inbox()
         if self.snapshot is not None and (spec.ranks_on(self.index), spec.world_size) != (self.numbers, self.spec.world_size):
             self.copies |= {Copy(rank, self.snapshot, not self.damaged, self.spec.world_size) for rank in self.numbers}
-            self.snapshot = None
+            self.snapshot, self.older, self.sketch = None, set(), None
         self.spec, self.fetching, self.staged, self.gathered = spec, None, {}, None
 
     def _empty_inbox(self) -> None:
         if self.received is not None and len(self.spec.nodes) > 1:
             senders = self.spec.ranks_on(self.spec.neighbor(self.index, -1))
-            self.copies |= {Copy(rank, self.received, False, self.spec.world_size) for rank in senders}
+            self.copies |= {
+                Copy(rank, step, False, self.spec.world_size) for rank in senders for step in {self.received - 1, self.received} - {0}
+            }
         self.received = None
 
     def fetch(self, generation: int, fetches: tuple[Fetch, ...], agents: Mapping[int, SimAgent]) -> None:
         """Take what is missing or damaged from the nodes that the order names, if they still have it."""
         if not (self.generation == generation > self.fenced and self.fetching == FetchStatus() and self.restore):
             return
-        step, gather, has_own = self.restore.step, self.restore.world_size is not None, self.snapshot == self.restore.step
+        step, gather, has_own = self.restore.step, self.restore.world_size is not None, self.restore.step in self.steps
+        newest = self.restore.reached_step
         if has_own and not self.damaged and not gather:
             self.fetching = FetchStatus(done=True)
             return
         if any(not node.answers for f in fetches for source in (*f.own, *f.shared)[:1] for node in _nodes(source, agents)):
             return  # it tries again, until an order names other sources
-        own = has_own or all(_has(f.own, step, agents, False) or _rebuilds(f, step, agents) for f in fetches)
-        if not (own and all(_has(f.shared, step, agents, True) for f in fetches if f.shared or not gather)):
+        wanted = [(f, newest if f.is_newest else step) for f in fetches]
+        own = has_own or all(_has(f.own, at, agents, False) or _rebuilds(f, at, agents) for f, at in wanted)
+        if not (own and all(_has(f.shared, at, agents, True) for f, at in wanted if f.shared or not gather)):
             self.fetching = FetchStatus(problem="it is gone")
             return
         if gather:
             self.copies |= {Copy(f.rank, step, bool(f.shared), self.restore.world_size or 0) for f in fetches}
             self.gathered = step
         else:
-            self.snapshot, self.damaged = step, False
+            self.snapshot, self.older, self.damaged = max(at for _, at in wanted), self.older | {step}, False
         self.fetching = FetchStatus(done=True, from_peers=True)
 
     @property
@@ -205,13 +232,16 @@ class SimAgent:
         """Whether its ranks would find the state that they are to restore."""
         if self.restore is None or self.restore.source not in (Source.MEMORY, Source.PEER) or self.wiped:
             return True
-        return self.restore.step == (self.gathered if self.restore.world_size else None if self.damaged else self.snapshot)
+        if self.restore.world_size:
+            return self.restore.step == self.gathered
+        return not self.damaged and {self.restore.step, self.restore.reached_step} <= self.steps
 
     def allow_restore(self) -> None:
         restore = self.restore
         assert restore is not None
-        self.snapshot = restore.step if restore.source in (Source.MEMORY, Source.PEER) and restore.world_size is None else None
-        self.copies, self.fetching = {copy for copy in self.copies if copy.step <= restore.step}, None
+        self.snapshot = restore.reached_step if restore.source in (Source.MEMORY, Source.PEER) and restore.world_size is None else None
+        self.older, self.pinned = {step for step in self.older if step < (self.snapshot or 0)}, restore.held_step
+        self.copies, self.fetching = {copy for copy in self.copies if copy.step <= restore.reached_step}, None
         if self.parity and (self.parity.step, self.parity.world_size) != (self.snapshot, self.spec.world_size):
             self.parity = None
 
@@ -250,11 +280,12 @@ class SimAgent:
         self.generation, self.neighbors = generation, {other.inbox: other for other in neighbors if other is not self}
         self.restore, self.fetching = restore, FetchStatus()
         self.wiped = self.wiped and not restore.pending
-        self.stacks_of = self.gathered = self.severed = self.received = None
+        self.stacks_of = self.gathered = self.severed = self.received = self.verdict = None
         self.ranks = [SimRank(number, n, now, restore.step, await_step) for n, number in enumerate(self.numbers)]
 
     def stop(self, generation: int, now: float) -> None:
-        self.fenced, self.pinned = max(self.fenced, generation), None
+        self.fenced = max(self.fenced, generation)
+        self.pinned = None if self.generation <= generation else self.pinned
         for rank in self.ranks if self.generation <= generation else ():
             rank.end(now, signal=9, signaled_by_us=True)
         self._empty_inbox()
@@ -270,7 +301,9 @@ class SimAgent:
             generation=self.generation,
             stopped=stopped,
             ranks=tuple(self._report(rank) for rank in self.ranks),
-            holdings=() if self.snapshot is None else tuple(self._holding(rank, self.snapshot) for rank in self.numbers),
+            holdings=tuple(self._holding(rank, step) for rank in self.numbers for step in self.steps),
+            sketches=(self.sketch,) if self.sketch and self.sketch.base_step in self.steps else (),
+            verdict=self.verdict if self.ranks else None,
             staged=dict(self.staged),
             pinned={} if self.pinned is None else dict.fromkeys(self.numbers, self.pinned),
             metrics={},
@@ -354,7 +387,7 @@ def lacks_old_ranks(lineup: Sequence[SimAgent]) -> bool:
 
 def _has(holders: tuple[OwnSource, ...], step: int, agents: Mapping[int, SimAgent], shared: bool) -> bool:
     def has(agent: SimAgent, rank: int) -> bool:
-        in_slot = agent.snapshot == step and rank in agent.numbers and not (shared and agent.damaged)
+        in_slot = step in agent.steps and rank in agent.numbers and not (shared and agent.damaged)
         return in_slot or any((c.rank, c.step) == (rank, step) and (c.whole or not shared) for c in agent.copies)
 
     return any(agents[holder.node].answers and has(agents[holder.node], holder.rank) for holder in holders if isinstance(holder, Holder))

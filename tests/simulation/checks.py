@@ -111,7 +111,7 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
     if after.state.final and after.ended_at is None:
         raise Violation("a final job has an end")
     # A late report may predate newer commits. But a generation always restores the commits from before its start.
-    restored = storage.newest(after.id, before=(after.attempt, after.generation))
+    restored = storage.newest(after.id, before=(after.attempt, after.generation)) - 1  # a verification repeats one step
     if before.step is not None and (after.step is None or after.step < min(before.step, restored)):
         raise Violation(f"a step never goes back further than the newest checkpoint: {before.step} -> {after.step}")
     if (after.best_step or 0) < (before.best_step or 0) or after.generation < before.generation or after.attempt < before.attempt:

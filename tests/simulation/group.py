@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 
+from keepstep.protocol.verification import Verification
 from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, SimAgent, SimRank, lacks_old_ranks
 from tests.simulation.checkpoint_tasks import SimTasks, Storage
 from tests.simulation.clock import Dice
@@ -47,6 +48,7 @@ class SimGroup:
         self.rate = dice.between(1, 4)
         self.everyone: dict[int, SimAgent] = {}  # all agents that it ever had, by index
         self.elastic, self.sharded = "elastic" in spec.command, "sharded" in spec.command
+        self.repeats_as = Verification.DIFFERS if dice.faults and self.rate > 3 else Verification.EXACT
         self.ranks_outlive_node = False
         self.pause = (-1, 0)  # generation, step
         self.holds: Callable[[NodePlace], bool] = lambda place: True  # whether the database has this node for the attempt
@@ -138,11 +140,15 @@ class SimGroup:
         for rank in ranks:
             rank.reach(after, now)
         for agent in self.agents:
-            agent.snapshot, agent.damaged, agent.received = after, False, None if self.sharded else after
+            agent.compare(self.repeats_as)
+        reached = max(before, *(agent.restore.reached_step for agent in self.agents if agent.restore))
+        for agent in self.agents if after > reached else ():
+            agent.take_snapshot(after)
+            agent.damaged, agent.received = False, None if self.sharded else after
             agent.large, agent.wiped = self.sharded, False
             if self.sharded:
                 agent.protect(after)
-        pins = [step for step in range(before + 1, after + 1) if step % CHECKPOINT_EVERY == 0 or step == self.requested]
+        pins = [step for step in range(reached + 1, after + 1) if step % CHECKPOINT_EVERY == 0 or step == self.requested]
         for agent in self.agents:
             agent.pinned = agent.pinned or next(iter(pins), None)
         if after >= self.total:
@@ -172,6 +178,8 @@ class SimGroup:
             self._saving = (self.shell.saved(now), self.shell.keepers) if unsaved else None
             if self.group.stage is Stage.ENDED and stage is not Stage.ENDED:
                 self.over_at = now
+                if any(incident.recovered_at and not incident.verification for incident in self.group.incidents):
+                    self.violations.append(f"every recovery gets a verdict: {self.key}")
             self.tasks.committing = committing(self.group)
             self.watch(self, False)
             if not self.coordinator:
@@ -285,6 +293,7 @@ class SimGroup:
                 self.requested = step
             case Unpin(steps):
                 for agent in reachable:
+                    self._check_unpin(agent, steps)
                     agent.pinned = None if agent.pinned in steps else agent.pinned
             case _ if isinstance(action, Task):
                 self.tasks.start(action, now)
@@ -304,9 +313,20 @@ class SimGroup:
             "a script that needs all nodes saves nothing on fewer": self.elastic
             or len(spec.nodes) == resources.nodes
             or not self.group.checkpoints,
+            "the newest state is held for a repeat": bool(launch.restore.url)
+            or launch.restore.newest_step in (None, launch.restore.held_step),
             "a job never grows beyond its spec": len(spec.nodes) <= resources.nodes,
         }
         self.violations += [f"{rule}: node {agent.index} of {self.key}, {launch}" for rule, holds in rules.items() if not holds]
+
+    def _check_unpin(self, agent: SimAgent, steps: tuple[int, ...]) -> None:
+        held = agent.restore.held_step if agent.restore else None
+        if held is None or held not in steps or held != agent.pinned or not agent.living:
+            return
+        differs = any(other.verdict and other.verdict.worst.verification is Verification.DIFFERS for other in self.agents)
+        was_written = held in (self.group.checkpointing.failed[1], *(c.step for c in self.group.checkpoints))
+        if (agent.verdict is None or differs) and not was_written:
+            self.violations.append(f"the newest state stays until its resume has passed: node {agent.index} of {self.key}, {agent.restore}")
 
     def _allow_restore(self, agent: SimAgent, spec: GroupSpec) -> None:
         lineup = [a for a in map(self.everyone.__getitem__, spec.lineup) if a.generation == agent.generation and a.fetching]

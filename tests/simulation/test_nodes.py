@@ -19,7 +19,7 @@ def test_a_lost_node_is_replaced_from_memory(run: Run, script: str) -> None:
     trains_again(run, group)
     (incident,) = group.group.incidents
     assert (incident.blamed_node, incident.restored_from) == ("node1", "peer")
-    assert incident.resumed_step == incident.last_step
+    assert incident.resumed_step + incident.verification_steps == incident.last_step
     until(run, lambda: [place.node_id for place in run.store.attempts(group.key[0])[0].nodes] == ["node0", "node2", "node3"])
 
 

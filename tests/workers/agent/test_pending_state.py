@@ -64,7 +64,7 @@ def test_ranks_wait_and_all_snapshots_stay_until_every_node_has_the_state(tmp_pa
     asyncio.run(run())
 
 
-def test_a_damaged_step_costs_one_more_launch_but_no_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_damaged_step_costs_more_launches_but_no_budget(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.workers.local_group import coordinated  # it imports Ray
 
     async def run() -> None:
@@ -78,7 +78,7 @@ def test_a_damaged_step_costs_one_more_launch_but_no_budget(tmp_path: Path, monk
             state = group.coordinator.group
             (incident,) = state.incidents
             assert (incident.restored_from, incident.resumed_step, incident.lost_steps) == (Source.MEMORY, 2, 1)
-            assert (state.generation, len(state.failures)) == (2, 1)
+            assert (state.generation, len(state.failures)) == (3, 1)  # the first restart wanted both steps, to verify itself
             (why,) = [event.message for event in state.events if event.reason == "StateUnusable"]
             assert why.startswith("step 3 cannot be restored")
             assert "the own part of rank 0 is damaged" in why

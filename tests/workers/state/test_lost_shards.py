@@ -99,7 +99,7 @@ class Job:
         await self.group.until(is_safe, WAIT_S)
 
     async def lose(self, *positions: int, replaced: bool = True) -> tuple[Source, int | None]:
-        """Lose nodes at once. Return what the ranks restore."""
+        """Lose nodes at once. Return the newest state that the ranks get."""
         coordinator = self.group.coordinator
         generation, lineup = coordinator.group.generation, coordinator.group.spec.nodes
         await self.group.lose_nodes(*(lineup[at] for at in positions))
@@ -117,7 +117,7 @@ class Job:
         await self.group.until(is_back, WAIT_S)
         restore = self.group.coordinator.group.restore
         assert restore is not None
-        return restore.source, restore.step
+        return restore.source, restore.reached_step
 
 
 def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story: Callable[[Job], Awaitable[None]], **limits: Any) -> None:

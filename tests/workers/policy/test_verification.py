@@ -1,0 +1,89 @@
+"""Which step a restart repeats on purpose, and what the ranks' verdicts add up to."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.report import Source
+from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
+from tests.workers.make import GENERATION, NOW, ended, group, held, look, rank, recovery, said, spec, status
+from workers.contract.agent_messages import MergedVerdict, RestoreOrder
+from workers.policy.checkpoint_actions import SaveCheckpoint, Unpin
+from workers.policy.group import Decision, Group, Stage
+from workers.policy.restart import decide_group
+from workers.policy.verification import VERDICT_S, begin_resume
+
+EXACT, CLOSE, UNVERIFIED, DIFFERS = Verification
+REPEAT = RestoreOrder(Source.MEMORY, 39, newest_step=40, held_step=40)
+
+
+def sketch(base: int, seconds: float = 1.0, last: Verification | None = None) -> SketchHeader:
+    return SketchHeader(base, base + 1, GENERATION, 2, seconds, last)
+
+
+def locate(before: Group, *sketches: SketchHeader) -> Decision:
+    slots = ((30, 38, 39, 40), (30, 39, 40))
+    agents = (status(i, holdings=tuple(held(i, step) for step in steps), sketches=sketches) for i, steps in enumerate(slots))
+    return decide_group(before, look(*agents), NOW)
+
+
+CHOICES = {
+    "one step, however slow": ([sketch(39, 600.0), sketch(30)], {}, (39, 40)),
+    "ten seconds": ([sketch(30)], {}, (30, 40)),
+    "too slow": ([sketch(30, 1.1)], {}, (40, None)),
+    "repeated anyway": ([sketch(39), sketch(40)], {}, (40, 40)),
+    "passed before": ([sketch(39, last=CLOSE), sketch(39)], {}, (40, None)),
+    "differed on one rank": ([sketch(39, last=EXACT), sketch(39, last=DIFFERS)], {}, (39, 40)),
+    "a rank lacks the snapshot": ([sketch(38)], {}, (40, None)),
+    "the update comes later": ([replace(sketch(39), step=41)], {}, (40, None)),
+    "another size": ([replace(sketch(39), world_size=3)], {}, (40, None)),
+    "tried already": ([sketch(39)], {"restore": REPEAT}, (40, None)),
+    "skip": ([sketch(39)], {"given": spec(verification="skip")}, (40, None)),
+}
+
+
+@pytest.mark.parametrize(("sketches", "changes", "expected"), CHOICES.values(), ids=CHOICES)
+def test_the_restored_and_the_held_step(sketches: list[SketchHeader], changes: dict[str, Any], expected: tuple[int, int | None]) -> None:
+    (launch,) = locate(group(Stage.LOCATING, **changes), *sketches).actions
+    assert (launch.restore.step, launch.restore.held_step, launch.await_step) == (*expected, 41)
+
+
+def test_interrupted_work_counts_as_skipped_only_if_its_step_is_not_repeated() -> None:
+    first = locate(group(Stage.LOCATING, ranks=(ended(0, -9, unrepeated="train.py:9"),)), sketch(39))
+    assert (said(first), said(locate(first.group.go(Stage.LOCATING, NOW), sketch(39)))) == ([], ["WorkSkipped"])
+
+
+def judge(*answers: tuple[Verification, int | None] | None, trained_s: float = 1.0) -> Decision:
+    agents = []
+    for i, answer in enumerate(answers):
+        verdict = answer and MergedVerdict(StepVerdict(GENERATION, *answer, "Why"), i, 1, int(answer[1] is not None))
+        agents.append(status(i, rank(i, step=45, new_step_at=NOW - trained_s), verdict=verdict, pinned={i: 40}))
+    return decide_group(begin_resume(group(Stage.TRAINING, restore=REPEAT, recovery=recovery()), REPEAT), look(*agents), NOW)
+
+
+RELEASE, SAVE = (Unpin((40,)),), (SaveCheckpoint(GENERATION, 40),)
+
+
+@pytest.mark.parametrize(
+    ("answers", "verification", "detail", "actions"),
+    [
+        ([(EXACT, 40), None], None, "", ()),
+        ([(EXACT, 40), (CLOSE, 40)], CLOSE, "Why", RELEASE),
+        ([(EXACT, 40), (UNVERIFIED, None)], EXACT, "Why (on 1 of 2 ranks)", RELEASE),
+        ([(CLOSE, 40), (UNVERIFIED, 40)], UNVERIFIED, "Why (on rank 1)", RELEASE),
+        ([(UNVERIFIED, 40), (DIFFERS, 40)], DIFFERS, "Why (on rank 1)", SAVE),
+        ([(DIFFERS, 40), None], DIFFERS, "Why (on rank 0)", SAVE),
+    ],
+)
+def test_the_verdict_of_all_ranks(answers: list[Any], verification: Verification | None, detail: str, actions: tuple[Any, ...]) -> None:
+    decision = judge(*answers)
+    (incident,) = decision.group.incidents
+    assert (incident.verification, incident.verification_detail, decision.actions) == (verification, detail, actions)
+
+
+def test_ranks_that_never_answer_do_not_block_checkpoints() -> None:
+    decision = judge(None, None, trained_s=VERDICT_S + 1)
+    assert (decision.group.incidents[0].verification, decision.actions) == (UNVERIFIED, RELEASE)
