@@ -151,7 +151,7 @@ def test_stepping_down_never_ignores_a_saved_state(run_job: Any) -> None:
 
 def test_the_saved_state_may_belong_to_a_later_stage(run_job: Any) -> None:
     report = run_job("keepstep.start()\nfall_back()\ntrain_with_snapshots()")
-    assert (report.outcome, report.resumed_step, report.step, report.protection.report.level) == ("SUCCEEDED", 4, 6, "snapshots")
+    assert (report.outcome, report.resumed_step, report.step, report.protection.report.level) == ("SUCCEEDED", 3, 6, "snapshots")
 
 
 def test_a_trainer_goes_on_without_room_for_its_first_snapshot(run_job: Any) -> None:

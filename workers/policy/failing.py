@@ -107,7 +107,7 @@ def _meanwhile(group: Group) -> str:
 def fail(group: Group, now: float, verdict: Verdict) -> Decision:
     """Record an incident, then restart the ranks, or end the job if its budget is spent."""
     blamed = group.report_of(verdict.rank)
-    if verdict.kind is FailureClass.USER and not verdict.drill and blamed and _was_repeating(group, blamed):
+    if verdict.kind is FailureClass.USER and not verdict.drill and blamed and _may_follow_from_repeat(group, blamed, verdict):
         return abandon_repeat(group, now, verdict.evidence)
     group, stop_reason = charge(group, now, verdict)
     incident = new_incident(group, verdict, blamed.node_id if blamed else verdict.node, now)
@@ -126,15 +126,16 @@ def fail(group: Group, now: float, verdict: Verdict) -> Decision:
     return Decision(group, (StopRanks(group.generation),), "Failure", now + REPEAT_S)
 
 
-def _was_repeating(group: Group, rank: RankReport) -> bool:
-    """Return whether a rank was in code that it would not have run without the verification. That code may not work twice."""
+def _may_follow_from_repeat(group: Group, rank: RankReport, verdict: Verdict) -> bool:
+    """Return whether a rank may have failed in code that ran again only for the verification. That includes work after ``run.step``."""
     newest = group.restore.newest_step if group.restore else None
-    return newest is not None and ((rank.step or 0) < newest or (rank.step == newest and rank.unrepeated is not None))
+    is_new_error = all(failure.signature != verdict.signature for failure in group.failures[-1:])
+    return newest is not None and ((rank.step or 0) < newest or (rank.step == newest and is_new_error))
 
 
 def abandon_repeat(group: Group, now: float, problem: str) -> Decision:
     """Restart from the newest state. It costs no budget, because the job has not asked for the repetition."""
-    text = f"KeepStep could not repeat a step to verify the resume, so the ranks restart from the newest state: {problem}"
+    text = f"the restart that was to repeat a step for verification failed, so the ranks restart from the newest state: {problem}"
     group = replace(group.say(now, EventReason.RESTORING, text).go(Stage.STOPPING, now), training=False, stacks_asked_at=None)
     return Decision(group, (StopRanks(group.generation),), "RepeatAbandoned", now + REPEAT_S)
 

@@ -27,7 +27,7 @@ if os.fork() == 0:
 keepstep.start("plain")
 time.sleep(600)
 """
-# Its last process is killed once, after step 3.
+# Its last process is killed once, after step 3. The restart repeats that step to verify itself.
 COUNTS = """
 import os, pathlib, sys, time, numpy, keepstep
 assert pathlib.Path("prepared").exists()
@@ -82,11 +82,11 @@ exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)
 @pytest.mark.parametrize(
     ("tool", "ranks", "expected"),
     [
-        ("python -m torch.distributed.run --nproc_per_node 2", 2, ["3 15.0 true of-0"] * 2),
+        ("python -m torch.distributed.run --nproc_per_node 2", 2, ["2 15.0 true of-0"] * 2),
         ("torchrun --standalone --nproc_per_node 2 --max_restarts 3", 1, ["0 15.0 None of-0"] * 2),
-        exhaustive("torchrun", 1, ["3 15.0 None of-0"]),
-        exhaustive("python -m torch.distributed.launch --nproc_per_node 2", 2, ["3 15.0 true of-0"] * 2),
-        exhaustive("accelerate launch --num_processes 2", 2, ["3 15.0 true of-0"] * 2),
+        exhaustive("torchrun", 1, ["2 15.0 None of-0"]),
+        exhaustive("python -m torch.distributed.launch --nproc_per_node 2", 2, ["2 15.0 true of-0"] * 2),
+        exhaustive("accelerate launch --num_processes 2", 2, ["2 15.0 true of-0"] * 2),
     ],
     ids=["the job's size", "more than one rank", "one", "old launch", "accelerate"],
 )
@@ -194,7 +194,7 @@ Tuner(Model(2, 1), arguments, train_dataset=[{"x": torch.ones(2)}] * 99).train()
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("ranks", "steps"), [(2, "012334"), (1, "0123234")], ids=["snapshots", "own checkpoints"])
+@pytest.mark.parametrize(("ranks", "steps"), [(2, "0123234"), (1, "0123234")], ids=["snapshots", "own checkpoints"])
 def test_a_trainer_behind_torchrun_resumes_without_framework(tmp_path: Path, ranks: int, steps: str) -> None:
     command = ("bash", "-ec", "torchrun --standalone --nproc_per_node 2 train.py; echo done")
     results, classes, logs = run_job(tmp_path, TRAINS, command=command, processes_per_node=ranks)

@@ -164,6 +164,7 @@ def test_keepstep_variables_of_a_rank() -> None:
         "KEEPSTEP_FULL_WORLD_SIZE": "4",
         "KEEPSTEP_STORE_SECRET": "of 3",
         "KEEPSTEP_UNPROTECTED": "False",
+        "KEEPSTEP_VERIFIES": "True",
     }
 
 
@@ -184,12 +185,12 @@ def test_devices_of_mirrored() -> None:
         (
             RestoreOrder(Source.MEMORY, 40),
             None,
-            {"step": 40, "source": "memory", "staged": None, "world_size": None, "source_folders": None},
+            {"step": 40, "source": "memory", "staged": None, "world_size": None, "source_folders": None, "newest_step": None},
         ),
         (
             RestoreOrder(Source.STORAGE, 30, "/c/30"),
             "staged-30",
-            {"step": 30, "source": "storage", "staged": "staged-30", "world_size": None, "source_folders": None},
+            {"step": 30, "source": "storage", "staged": "staged-30", "world_size": None, "source_folders": None, "newest_step": None},
         ),
     ],
 )

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
-from tests.workers.make import GENERATION, NOW, ended, group, held, look, rank, recovery, said, spec, status
+from tests.workers.make import GENERATION, NOW, RAISED, group, held, look, rank, ranks_seen, recovery, spec, status
 from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.policy.checkpoint_actions import SaveCheckpoint, Unpin
 from workers.policy.group import Decision, Group, Stage
@@ -51,9 +51,12 @@ def test_the_restored_and_the_held_step(sketches: list[SketchHeader], changes: d
     assert (launch.restore.step, launch.restore.held_step, launch.await_step) == (*expected, 41)
 
 
-def test_interrupted_work_counts_as_skipped_only_if_its_step_is_not_repeated() -> None:
-    first = locate(group(Stage.LOCATING, ranks=(ended(0, -9, unrepeated="train.py:9"),)), sketch(39))
-    assert (said(first), said(locate(first.group.go(Stage.LOCATING, NOW), sketch(39)))) == ([], ["WorkSkipped"])
+@pytest.mark.parametrize(("step", "is_known", "is_free"), [(None, True, True), (40, False, True), (40, True, False), (41, False, False)])
+def test_an_error_that_the_repeat_may_have_caused_costs_no_budget(step: int | None, is_known: bool, is_free: bool) -> None:
+    seen = ranks_seen(rank(0), replace(RAISED, step=step))
+    failures = decide_group(group(Stage.TRAINING), seen, NOW).group.failures if is_known else ()
+    decision = decide_group(group(Stage.TRAINING, restore=REPEAT, failures=failures), seen, NOW)
+    assert (decision.reason == "RepeatAbandoned", decision.group.outcome is None) == (is_free, is_free)
 
 
 def judge(*answers: tuple[Verification, int | None] | None, trained_s: float = 1.0) -> Decision:
