@@ -12,6 +12,13 @@ RESUME = Patch(
     "continue `fit` at the saved epoch, with its metrics and its learning rate",
     {"Model": "_initial_epoch _symbolic_build(data_batch)", "Optimizer": "_learning_rate", "Callback": "_model"},
 )
+CALLBACK_ORDER = Patch("keras.callback_order", "count a step after all other callbacks", {"CallbackList": "set_model"})
+REPLAY = Patch(
+    "keras.replay",
+    "bring `fit` to its position in the data",
+    {"Model": "train_function evaluate get_metrics_result", "CallbackList": "callbacks"},
+)
+ARRAY_ORDER = Patch("keras.array_order", "restore the order of arrays in a script without a seed", {"random": "shuffle"})
 LEGACY_RESUME = Patch(
     "tf_keras.resume",
     "continue `fit` at the saved epoch, with its metrics",
@@ -31,7 +38,7 @@ LEGACY_VARIABLES = Patch(
 MODULES = Patch("tensorflow.modules", "find the Keras objects in a tf.Module", {"Module": "_flatten(predicate)"})
 DATASETS = Patch(
     "tensorflow.datasets",
-    "find the Batches behind a dataset",
+    "find the sources of a dataset",
     {"Dataset": "_inputs", "DistributedDataset": "_original_dataset"},
 )
 WORKERS = Patch(

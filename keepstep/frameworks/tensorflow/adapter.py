@@ -49,7 +49,8 @@ class TensorFlow:
     device: Any = None
     store: Store | None = None
     may_profile = True
-    is_unasked = False  # KeepStep has added its callback itself, and builds the model before a restore
+    is_unasked = False  # KeepStep has added its callback itself, so the model may be unbuilt
+    awaits_variables = False  # such a model gets its saved values only after a batch has created all variables
 
     def __init__(self, strategy: str | None, devices: int | None) -> None:
         self.strategy: Any = None
@@ -103,7 +104,9 @@ class TensorFlow:
         """Restore the parts, and build optimizers that have no variables yet. Raises StateError naming the part and the variable."""
         # The script may still unfreeze layers or compile again before the fit that saved this state. That fit calls ``reapply``.
         first = self._restored is None or self._restored[1] is not own
-        early = first and own.attached.get("fit", {}).get("past")
+        if first:
+            self.awaits_variables = self.is_unasked and "fit" in own.attached
+        early = (first or self.is_unasked) and own.attached.get("fit", {}).get("past")
         shared, own.parts = loaded(shared), loaded(own.parts)  # ``reapply`` may come after the snapshot is gone
         self._restored, self._mismatch = (shared, own), None
         self.unrestored = []
@@ -200,6 +203,9 @@ class TensorFlow:
     def _assign(self, name: str, part: Any, state: dict[str, Any]) -> None:
         """Restore the variables. Raises StateError if they differ from the saved ones, but restores the model's weights first."""
         optimizer = getattr(part, "optimizer", None)
+        if self.awaits_variables:
+            self._mismatch = StateError(f"restore: this fit ends before its first batch, so {name} cannot be restored. Raise its epochs")
+            return
         if optimizer is not None and not _is_built(optimizer) and len(state) > len(_variables(part)):  # a GAN may never use it
             strategy = part.distribute_strategy if self.is_unasked else self.strategy
             with strategy.scope() if strategy is not None else tf.name_scope(""):

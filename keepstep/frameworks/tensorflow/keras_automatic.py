@@ -76,9 +76,10 @@ def fit_with_snapshots(call: FitCall) -> Any:
     if model in _abandoned:
         step_down, reason, remedy = _abandoned[model]
         return fit_with_backups(call, ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, reason, remedy), step_down.announce)
+    call.arguments["callbacks"] = [*call.callbacks, callback]
     adapter.is_unasked = True
     try:
-        history = call.run(callbacks=[*call.callbacks, callback])
+        history = callback.run_fit(call)
     finally:
         adapter.is_unasked = False
     if run.should_stop:
@@ -96,8 +97,6 @@ def _prepare_stage(run: keepstep.run.Run, call: FitCall) -> None:
     run._session.stage.memory[_FIT_COUNT] = 0
     if (earlier := step_down.recall()) and step_down.repeat(earlier, has_checkpoint=False):
         _abandoned[call.model] = step_down, earlier.reason, earlier.remedy
-    elif run._session.stage.steps:
-        call.create_variables()
 
 
 def _count_fit(run: keepstep.run.Run, model: Any) -> None:
@@ -133,6 +132,7 @@ class _AutomaticKeepStep(KeepStep):
 
     def on_train_begin(self, logs: Any = None) -> None:
         if self.model in _abandoned:  # Keras is still going through its old list of callbacks
+            self._move_to_first_epoch()
             return
         super().on_train_begin(logs)
         self._run._session.take_script()  # this fit may continue the stage of the last one

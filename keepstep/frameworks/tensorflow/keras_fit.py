@@ -58,7 +58,7 @@ def _fit(package: Any, fit: Any, model: Any, /, *args: Any, **options: Any) -> A
 def _protect(call: FitCall) -> Any:
     if ours := [callback for callback in call.callbacks if is_a(callback, "keepstep.keras.KeepStep")]:
         obstacle = _find_model_obstacle(call)
-        return call.run() if obstacle is None else ours[0].fit_without_snapshots(call, obstacle)
+        return ours[0].run_fit(call) if obstacle is None else ours[0].fit_without_snapshots(call, obstacle)
     if not os.environ.get("KEEPSTEP_SHM") or os.environ.get(CALLBACKS_VARIABLE) == "0" or is_left_to_script(is_keras=True):
         return call.run()
     with ExitStack() as undo:

@@ -1,48 +1,104 @@
-"""Finds out which ``Batches`` a running ``fit`` trains on. Keras does not show its arguments to callbacks."""
+"""What KeepStep knows about the training data of a ``fit``, and whether a restart gets the same order."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from traceback import walk_stack
+from contextlib import ExitStack
 from typing import Any
 
 import keras
 import tensorflow as tf
+from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 
 from keepstep.data import Batches
-from keepstep.patches.tensorflow import STABLE_GRAPH
+from keepstep.patches.tensorflow import ARRAY_ORDER, STABLE_GRAPH
 from keepstep.snapshot.tree import StateError
 
 # With these, a step would not train the batch at the saved position.
 _REFUSED = {"RepeatDataset": ".repeat()", "CacheDataset": ".cache()", "ShuffleDataset": ".shuffle()"}
+_DEFAULT_SEED = 87654321  # what TensorFlow reports if the script has set none
+_UNSEEDED = (
+    "This fit shuffles its data, but TensorFlow has no global seed. So a restart may repeat some samples of the epoch, and leave out "
+    "others. Call keras.utils.set_random_seed before you create the data"
+)
+_UNKNOWN = (
+    "KeepStep cannot save the order of this fit's data, which comes from {source}. If that order is random, a restart repeats some "
+    "samples of the epoch, and leaves out others. Use arrays, tf.data without a generator, or keepstep.data.Batches"
+)
 
 
-def batches_of_fit(model: Any) -> Batches | None:
-    """Return the source of the training data, if it is a ``Batches``. Raises StateError if the fit would not follow its position."""
-    calls = (frame.f_locals for frame, _ in walk_stack(sys._getframe()) if frame.f_code.co_name == "fit")
-    arguments = next((call for call in calls if call.get("self") is model), {})
-    data, kinds = next(_sources(arguments.get("x"), ()), (None, ()))
-    refused = [call for kind, call in _REFUSED.items() if kind in kinds]
-    if data is not None and arguments.get("steps_per_epoch") not in (None, -1):
-        refused.append("steps_per_epoch")
-    if refused:
-        raise StateError(
-            f"fit: KeepStep cannot track the position in this data. Remove {' and '.join(refused)}. "
-            "data.dataset() shuffles, ends each epoch and starts the next one by itself"
-        )
-    return data
+class FitInput:
+    """``arguments`` are those of ``fit``. ``is_legacy``: the model is one of tf_keras."""
+
+    def __init__(self, arguments: dict[str, Any], is_legacy: bool) -> None:
+        self._x = arguments.get("x")
+        self._random = tf.compat.v2.random if is_legacy else tf.random
+        self._seed: Any = None
+        self._has_steps = arguments.get("steps_per_epoch") not in (None, -1)
+        self._datasets = list(_walk(self._x))
+        kinds = {path[-1] for _, path in self._datasets}
+        self.is_arrays = any(tf.is_tensor(leaf) or hasattr(leaf, "ndim") for leaf in tf.nest.flatten(self._x))
+        self._shuffle = arguments.get("shuffle") if self.is_arrays else "ShuffleDataset" in kinds
+        self._has_global_seed = tf.compat.v1.get_seed(1)[0] != _DEFAULT_SEED
+        self.has_cache = "CacheDataset" in kinds
+        # An epoch depends on how much of the earlier ones was read.
+        self.spans_epochs = self._has_steps or "RepeatDataset" in kinds or (self.is_arrays and is_legacy)
+        shuffles = {id(dataset) for dataset, path in self._datasets if path[-1] == "ShuffleDataset"}
+        self.shares_shuffle = any(id(dataset) in shuffles for dataset, _ in _walk(arguments.get("validation_data")))
+
+    def find_batches(self) -> Batches | None:
+        """Return the source of the data, if it is a ``Batches``. Raises StateError if the fit would not follow its position."""
+        sources = ((dataset.keepstep_batches, path) for dataset, path in self._datasets if hasattr(dataset, "keepstep_batches"))
+        data, kinds = next(sources, (None, ()))
+        refused = [call for kind, call in _REFUSED.items() if kind in kinds]
+        if data is not None and self._has_steps:
+            refused.append("steps_per_epoch")
+        if refused:
+            raise StateError(
+                f"fit: KeepStep cannot track the position in this data. Remove {' and '.join(refused)}. "
+                "data.dataset() shuffles, ends each epoch and starts the next one by itself"
+            )
+        return data
+
+    def find_risk(self) -> str | None:
+        """Return a warning if a restart may get another order."""
+        if not self.is_arrays and not self._datasets:
+            return _UNKNOWN.format(source=f"a {type(self._x).__name__}")
+        if any(path[-2:] == ("FlatMapDataset", "TensorDataset") for _, path in self._datasets):
+            return _UNKNOWN.format(source="Dataset.from_generator")
+        return _UNSEEDED if self._shuffle and not self._has_global_seed and not self.needs_seed else None
+
+    def control_shuffle(self) -> ExitStack:
+        """Make Keras shuffle arrays by ``set_seed`` if the script has no seed. A global one would give each epoch the same order."""
+        if self._has_global_seed or not self.is_arrays or self._shuffle is not True:
+            return ExitStack()
+
+        def shuffle(indices: Any) -> Any:
+            undo.close()
+            with tf.init_scope(), tf.device("/cpu:0"):
+                self._seed = ResourceVariable([0, 0], dtype=tf.int64, trainable=False)  # a strategy would mirror a tf.Variable
+            return tf.random.experimental.stateless_shuffle(indices, self._seed.assign_add([0, 1]))
+
+        undo = ARRAY_ORDER.replace(self._random, shuffle=tf.autograph.experimental.do_not_convert(shuffle))
+        return undo
+
+    @property
+    def needs_seed(self) -> bool:
+        return self._seed is not None
+
+    def set_seed(self, seed: int, first_epoch: int) -> None:
+        self._seed.assign([seed, first_epoch])
 
 
-def _sources(dataset: Any, kinds: tuple[str, ...]) -> Iterator[tuple[Batches, tuple[str, ...]]]:
-    """Yield each ``Batches`` that feeds the dataset, with the class names of the transformations in between."""
-    if hasattr(dataset, "keepstep_batches"):
-        yield dataset.keepstep_batches, kinds
-    elif isinstance(dataset, tf.distribute.DistributedDataset):
-        yield from _sources(getattr(dataset, "_original_dataset", None), kinds)
+def _walk(dataset: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[Any, tuple[str, ...]]]:
+    """Yield a dataset and all that feed it, each with the class names on the way to it."""
+    if isinstance(dataset, tf.distribute.DistributedDataset):
+        yield from _walk(getattr(dataset, "_original_dataset", None), path)
     elif isinstance(dataset, tf.data.Dataset):
+        path = (*path, type(dataset).__name__.lstrip("_"))
+        yield dataset, path
         for source in dataset._inputs():
-            yield from _sources(source, (*kinds, type(dataset).__name__.lstrip("_")))
+            yield from _walk(source, path)
 
 
 def fetch_in_graph(model: Any) -> None:

@@ -18,6 +18,10 @@ except ImportError:
 PACKAGES = (keras,) if tf_keras is None else (keras, tf_keras)
 
 
+class Callback(*(package.callbacks.Callback for package in PACKAGES)):  # type: ignore[misc]
+    """A Keras 3 callback that tf_keras accepts too."""
+
+
 def keep_seeds_in_variables() -> None:
     """Make new layers such as Dropout draw from a tf.random.Generator. By default, their state is hidden inside TensorFlow's kernels."""
     if tf_keras is not None:

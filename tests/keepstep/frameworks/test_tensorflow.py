@@ -126,6 +126,14 @@ def test_state_in_one_process(launcher: Warm, tmp_path: Path) -> None:
     launcher.alone("keras_state.py", tmp_path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
 
 
+RARE_INPUTS = ("each_input and tf_keras", "each_input and not tf_keras", "not each_input and not common")
+
+
+@pytest.mark.parametrize("cases", ["common", *(pytest.param(cases, marks=pytest.mark.exhaustive) for cases in RARE_INPUTS)])
+def test_a_fit_continues_inside_the_epoch_of_its_own_data(launcher: Warm, tmp_path: Path, cases: str) -> None:
+    launcher.alone("keras_inputs.py", tmp_path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", CASES=cases)
+
+
 def test_what_all_replicas_share_is_read_from_one(launcher: Warm, tmp_path: Path) -> None:
     """Snapshots of replicated variables must be cheap, because they are taken after every step."""
     assert {"equal=True", "asked=[]"} <= launcher.alone("read_replicas.py", tmp_path).keys()

@@ -41,7 +41,7 @@ def test_the_second_fit_resumes_and_the_job_says_what_may_differ(train: Train, s
     assert not warnings(shm)
     train(f"{args} twice kill:4")
     assert not StatusPage.open(NodeFiles(shm).status_page(0)).read().has_left_trainer
-    assert ["begins the epoch again" in text for text in warnings(shm)] == [True], warnings(shm)
+    assert not warnings(shm)
     assert train(f"{args} twice renamed", step=8) == ([4, 5], alone)
     assert "skipped a fit" in warnings(shm)[-1]
     assert StatusPage.open(NodeFiles(shm).status_page(0)).read().has_left_trainer

@@ -105,7 +105,7 @@ def test_a_fit_that_would_lose_the_position_is_refused(package):
 def test_forgotten_data_and_late_parts_are_named():
     run, model, data = start(keras)
     model.fit(X, X, steps_per_epoch=1, validation_data=data.dataset(), callbacks=[KeepStep(run)])
-    assert ["begins the epoch again" in text for _, _, text in notes(Path.cwd(), ()).values()] == [True]
+    assert not warnings()
     model.fit(data.dataset().prefetch(1), callbacks=[KeepStep(run, elastic=False, mean=keras.metrics.Mean())])
     assert "every epoch has the same order" in warnings()
     assert re.findall(r"cannot add (\w+)", warnings()) == ["mean"]
