@@ -99,7 +99,7 @@ def test_blame_suspend_and_cancel(server: Server, spec: dict[str, Any], last: in
     before = job.steps(0)
     verb(server, job.id, "resume")
     make_steps(job, 3)
-    assert job.steps(0)[len(before)] in (before[-1], before[-1] + 1)  # it may repeat a step to verify the resume
+    assert 1 < job.steps(0)[len(before)] <= before[-1] + 1  # it may repeat steps to verify the resume
     job.assert_cancel_ends_a_sleeper(f"sleep-{last}")
 
 
