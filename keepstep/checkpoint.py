@@ -16,6 +16,7 @@ import numpy as np
 from keepstep.snapshot.export import as_tensor, export, flat, target_of, with_arrays
 from keepstep.snapshot.joining import Joiner
 from keepstep.snapshot.lora import lora_adapter
+from keepstep.snapshot.sequences import unpack_sequences
 from keepstep.snapshot.stored import CheckpointWarning, StoredArray, StoredFiles
 from keepstep.snapshot.tree import StateError, numpy_type
 from keepstep.stages.saved import unpack
@@ -68,7 +69,7 @@ class Checkpoint:
     @_refuse_malformed()
     def read(self, part: str = "model") -> Any:
         """Return a whole part, as its ``state_dict`` was."""
-        return with_arrays(self._tree(part), self._array)
+        return unpack_sequences(with_arrays(self._tree(part), self._array))
 
     def items(self, part: str = "model") -> Iterator[tuple[str, Any]]:
         """Yield (dotted name, value) for a part. It reads one array at a time."""

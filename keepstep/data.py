@@ -13,7 +13,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from keepstep.accelerators.torch_build import accelerator_type
+from keepstep.frameworks.arrays import is_a
 from keepstep.position.feed import EARLY, Feed
+from keepstep.position.order import REPEATABLE
+from keepstep.position.sources import BATCHES, LOADER, PREPARED, STATED_DEPTH
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.stopwatch import DATA_WAIT, STOPWATCH, timed
 from keepstep.snapshot.tree import StateError, is_torch
@@ -21,7 +24,25 @@ from keepstep.snapshot.tree import StateError, is_torch
 if TYPE_CHECKING:
     from keepstep.frameworks.pytorch.loading import Loader
 
-__all__ = ["Batches", "timed"]
+__all__ = ["Batches", "mark_repeatable", "set_prefetch_depth", "timed"]
+
+
+def set_prefetch_depth(data: Any, depth: int) -> None:
+    """State how many batches of ``data`` the training thread has fetched, but not used, when it calls ``run.step``.
+
+    ``data`` is the ``Batches`` or the loader that you then pass to ``run.restore``. Batches in the queue of another thread or in a
+    loader's workers do not count. Raises ValueError."""
+    if not is_a(data, BATCHES, LOADER, *PREPARED):
+        raise ValueError(f"data is a {type(data).__name__}, but must be the Batches or the loader that you pass to run.restore")
+    if type(depth) is not int or depth < 0:
+        raise ValueError(f"depth is {depth!r}, but must be a whole number of batches, 0 or more")
+    vars(data)[STATED_DEPTH] = depth
+
+
+def mark_repeatable(source: Any) -> Any:
+    """State that an ``IterableDataset`` or a sampler gives each epoch the same order again after a restart. Return it."""
+    vars(source)[REPEATABLE] = True
+    return source
 
 
 class Batches:
@@ -103,7 +124,7 @@ class Batches:
             if self.feed is not None:
                 if is_early:
                     self.feed.warn(EARLY)
-                self.feed.hand_out(batch)
+                self.feed.hand_out()
             elif threading.current_thread() is not threading.main_thread():
                 self._read_by_thread = True
             yield batch

@@ -9,7 +9,7 @@ import math
 import random
 import struct
 import sys
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection
 from numbers import Real
 from typing import TYPE_CHECKING, Any
@@ -20,6 +20,7 @@ from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.saved_arrays import loaded
+from keepstep.snapshot.sequences import Convert, pack_sequences, unchanged, unpack_sequences
 from keepstep.snapshot.tree import StateError, is_torch
 
 if TYPE_CHECKING:
@@ -32,6 +33,8 @@ class Plain:
     device: Any = None
     strategy: Any = None
     store: Store | None = None
+    to_node: Convert = staticmethod(unchanged)  # for the arrays of a subclass's framework
+    from_node: Convert = staticmethod(unchanged)
 
     @classmethod
     def join(cls, _: RankConfig) -> Plain:
@@ -43,14 +46,14 @@ class Plain:
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
         """Return (state that is equal on all ranks, state of this rank)."""
-        return {}, OwnState({name: state_of(part) for name, part in parts.items()}, random_state())
+        return {}, OwnState({name: capture_part(part, self.to_node) for name, part in parts.items()}, random_state())
 
     def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
         """Restore the state and return the parts. A plain tree is replaced by the saved one."""
         restored = {}
         for name, part in parts.items():
             state = own.parts[name]
-            restored[name] = load_into(part, filled(state, part, own.replaced.get(name, ())) if is_tree(part) else state)
+            restored[name] = load_into(part, filled(state, part, own.replaced.get(name, ())) if is_tree(part) else state, self.from_node)
         set_random_state(own.random)
         return restored
 
@@ -74,6 +77,12 @@ class Plain:
         """Do nothing, because nothing is open."""
 
 
+def capture_part(part: Any, convert: Convert = unchanged) -> Any:
+    """Return the state of a part as a snapshot takes it. Our own parts have that form already."""
+    state = state_of(part)
+    return state if type(part).__module__.startswith("keepstep.") else pack_sequences(state, convert)
+
+
 def state_of(part: Any) -> Any:
     if hasattr(part, "state_dict"):
         return part.state_dict()
@@ -86,9 +95,9 @@ def state_of(part: Any) -> Any:
     return part
 
 
-def load_into(part: Any, state: Any) -> Any:
+def load_into(part: Any, state: Any, convert: Convert = unchanged) -> Any:
     """Restore ``part`` in place and return it. For a plain tree, return the saved one instead."""
-    state = loaded(state)
+    state = unpack_sequences(loaded(state), convert)
     if hasattr(part, "load_state_dict"):
         part.load_state_dict(state)
     elif hasattr(part, "bit_generator"):
@@ -106,7 +115,12 @@ def load_into(part: Any, state: Any) -> Any:
 
 
 def refill(part: Any, state: Any) -> bool:
-    """Give a list or a dict the contents of ``state``. Return whether the part is such a container, or an array that is ``state``."""
+    """Give a list, dict or deque the contents of ``state``. Return whether the part is such a container, or an array that is ``state``."""
+    if type(part) is type(state) is deque:
+        if state is not part:
+            part.clear()
+            part.extend(state)
+        return True
     if isinstance(part, list | dict) and type(state) is type(part) and not hasattr(part, "state_dict"):
         if state is not part:
             _refill_items(part, state)

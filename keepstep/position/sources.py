@@ -13,17 +13,17 @@ from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.patches.data import STATEFUL_LOADER, STREAM_POSITION
 from keepstep.position.draws import IN_WORKERS, WatchedCollate
-from keepstep.position.feed import EARLY, REMEMBERED_AFTER, Feed
+from keepstep.position.feed import EARLY, Feed
+from keepstep.position.order import LOADER as LOADER
+from keepstep.position.order import STREAM as STREAM
+from keepstep.position.order import check_order, sampler_of
 from keepstep.snapshot.elastic import copied
 
 PREFETCHING = "prefetching"  # name of the attached state. It may differ between two runs that train alike
+STATED_DEPTH = "keepstep_prefetch_depth"  # attribute; see ``keepstep.data.set_prefetch_depth``
 GUESSED = (
     "When this state was saved, KeepStep could not tell which batch of {name} training had reached. A few samples may now be skipped or "
-    "repeated. To avoid that, iterate over {name} in the training loop, or in one thread that hands each batch over through a queue.Queue"
-)
-NEW_ORDER = (
-    "The sampler of {name} cannot save its order, so a restart shuffles the current epoch again: some samples are repeated and others "
-    "skipped. Use shuffle=True, a DistributedSampler, or a sampler with state_dict and load_state_dict"
+    "repeated. To avoid that, call keepstep.data.set_prefetch_depth, and let a thread hand each batch over through a queue.Queue"
 )
 INEXACT = (
     "{name} saves the state_dict of a streaming dataset, which leaves out buffered samples, so a restart may skip or repeat some. "
@@ -33,11 +33,9 @@ UNKNOWN_VERSION = (
     "KeepStep cannot follow {name} with this version of torchdata or datasets, and saves only its own state_dict. A restart may skip or "
     "repeat buffered samples. Upgrade both libraries and KeepStep"
 )
-_FORGETFUL = [f"torch.utils.data.sampler.{kind}Sampler" for kind in ("Random", "WeightedRandom", "SubsetRandom")]
 _EPOCHS = "keepstep_epochs"
-_TORCHDATA = "torchdata.stateful_dataloader.stateful_dataloader"
-BATCHES, LOADER = _SOURCES = "keepstep.data.Batches", f"{_TORCHDATA}.StatefulDataLoader"
-STREAM = "datasets.iterable_dataset.IterableDataset"
+BATCHES = "keepstep.data.Batches"
+_SOURCES = BATCHES, LOADER
 DISPATCHER = "accelerate.data_loader.DataLoaderDispatcher"
 PREPARED = "accelerate.data_loader.DataLoaderShard", DISPATCHER
 _loaders: weakref.WeakKeyDictionary[Any, _LoaderStates] = weakref.WeakKeyDictionary()
@@ -50,13 +48,17 @@ class Feeds:
         self._warn = warn
         self.by_name: dict[str, Feed] = {}
         self._loaders: dict[str, _LoaderStates] = {}
+        self._unconfirmed: set[str] = set()  # restored positions that are right only without a prefetcher
+        self._has_trainer = False  # then its own position decides
 
     def follow(self, parts: Mapping[str, Any]) -> None:
         """Follow the sources among the parts and their attributes, from their current position on."""
         self.by_name, self._loaders = {}, {}
+        self._has_trainer = any(is_a(part, "keepstep.frameworks.trainers.replay.DataPosition") for part in parts.values())
         for part_name, part in parts.items():
             if position := position_of(part):
                 position.feed.warn, self.by_name[part_name] = partial(self.warn, part_name), position.feed
+                position.feed.depth.stated = vars(part).get(STATED_DEPTH)
                 continue
             if is_a(part, STREAM) or holds_inexact_stream(part.dataset if is_a(part, LOADER) else part):
                 self.warn(part_name, INEXACT)
@@ -73,6 +75,7 @@ class Feeds:
                     feed = self._loaders[name].feed
                 else:
                     continue
+                feed.depth.stated = vars(source).get(STATED_DEPTH, 0 if self._has_trainer else None)
                 if feed not in self.by_name.values():
                     feed.warn, self.by_name[name] = warn, feed
 
@@ -82,7 +85,12 @@ class Feeds:
     def state(self) -> dict[str, Any]:
         """Return what a restart should know about each position."""
         return {
-            name: {"guessed": feed.is_guessed, "ahead": feed.lookahead.learned, "generator": self._generator_of(name)}
+            name: {
+                "guessed": feed.is_guessed,
+                "ahead": feed.depth.value,
+                "sizes": sorted(feed.depth.sizes)[:2],
+                "generator": self._generator_of(name),
+            }
             for name, feed in self.by_name.items()
         }
 
@@ -95,15 +103,25 @@ class Feeds:
 
     def resume(self, state: Mapping[str, Any]) -> None:
         for name in state.keys() & self.by_name.keys():
-            self.by_name[name].lookahead.learned = state[name]["ahead"]
+            depth = self.by_name[name].depth
+            depth.restored = state[name]["ahead"]
+            depth.sizes = set(state[name].get("sizes", ()))
             if name in self._loaders:
                 self._loaders[name].restore_generator(state[name].get("generator"))
             if state[name]["guessed"]:
-                self.warn(name, GUESSED)
+                self._unconfirmed.add(name)
 
     def step_finished(self) -> None:
-        for feed in self.by_name.values():
-            feed.step_finished()
+        moved = [feed for feed in self.by_name.values() if feed.changed_since_step()]
+        for name, feed in self.by_name.items():
+            feed.step_finished(is_idle=bool(moved) and feed not in moved)
+            if name in self._unconfirmed and not feed.may_clear_up:
+                self._unconfirmed.remove(name)
+                if feed.depth.value != 0:
+                    self.warn(name, GUESSED)
+            if feed.order_warning and not (feed.only_whole_passes or self._has_trainer):  # a validation may have any order
+                self.warn(name, feed.order_warning)
+                feed.order_warning = None
 
     def changed_since_step(self) -> bool:
         return any(feed.is_inside_step() for feed in self.by_name.values())
@@ -184,9 +202,6 @@ class _LoaderStates:
         STATEFUL_LOADER.replace(loader, state_dict=self._state_dict, _get_iterator=self._first_iterator)
         if loader._initial_iter_for_state_dict and is_a(loader.dataset, STREAM) and not is_restored:
             loader.load_state_dict(type(loader).state_dict(loader))  # an early state_dict has made an iterator without our stream
-        sampler = _sampler_of(loader)
-        if is_a(sampler, *_FORGETFUL) and not hasattr(sampler, "state_dict"):
-            feed.warn(NEW_ORDER)
 
     def _first_iterator(self) -> Any:
         loader: Any = self._loader()
@@ -233,6 +248,7 @@ class _LoaderStates:
         self._early = lambda: None
         if not feed.handed_out:
             self._remember(0, iterator)
+            feed.order_warning = check_order(loader, self._states[0].state)
         feed.begin_fetch()
         try:
             batch = fetch(iterator)
@@ -241,18 +257,14 @@ class _LoaderStates:
             raise
         if feed.needs_history():
             self._remember(feed.handed_out + 1, iterator)
-        for number in [number for number in list(self._states) if number < feed.trained - REMEMBERED_AFTER or not feed.needs_history()]:
+        for number in [number for number in list(self._states) if number < feed.oldest_needed or not feed.needs_history()]:
             del self._states[number]
-        feed.hand_out(batch)
+        feed.hand_out()
         return batch
 
 
-def _sampler_of(loader: Any) -> Any:
-    return getattr(loader.batch_sampler, "sampler", loader.sampler)
-
-
 def _epoch_holders(loader: Any) -> dict[str, Any]:
-    holders = {"sampler": _sampler_of(loader), "batch_sampler": loader.batch_sampler, "dataset": loader.dataset}
+    holders = {"sampler": sampler_of(loader), "batch_sampler": loader.batch_sampler, "dataset": loader.dataset}
     return {name: one for name, one in holders.items() if hasattr(type(one), "set_epoch")}
 
 

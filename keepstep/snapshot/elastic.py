@@ -6,6 +6,7 @@ Anything else raises an error with its path, so that nothing is lost silently.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -84,7 +85,7 @@ def same(a: Any, b: Any) -> bool:
         return False
     if isinstance(a, dict):
         return list(a) == list(b) and all(same(a[key], b[key]) for key in a)
-    if isinstance(a, list | tuple):
+    if isinstance(a, list | tuple | deque):
         return len(a) == len(b) and all(map(same, a, b))
     if isinstance(a, SavedArray):
         if (a.spec.kind, a.spec.dtype, a.shape) != (b.spec.kind, b.spec.dtype, b.shape):
@@ -110,8 +111,10 @@ def copied(node: Any) -> Any:
         for key, value in node.items():
             fresh[key] = copied(value)
         return fresh
+    if type(node) is deque:
+        return deque(map(copied, node), node.maxlen)
     if isinstance(node, list | tuple):
-        return type(node)(copied(value) for value in node)
+        return getattr(node, "_make", type(node))(copied(value) for value in node)
     if is_torch(node):
         return node.clone()
     return node.copy() if hasattr(node, "dtype") and not isinstance(node, SavedArray) else node

@@ -10,6 +10,7 @@ from typing import Any
 
 from keepstep.frameworks import arrays
 from keepstep.snapshot.elastic import same
+from keepstep.snapshot.sequences import NUMBERS, STACKED
 from keepstep.snapshot.tree import Packed, is_torch
 
 LONGEST = 10_000  # items of one list or dict that we look at
@@ -75,6 +76,8 @@ def _nodes(key: str, node: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(node, dict):
         for name, item in islice(node.items(), LONGEST):
             yield from _nodes(name if isinstance(name, str) else key, item)
+    elif key in (NUMBERS, STACKED):
+        yield from (("", row) for row in node[:LONGEST])
     elif isinstance(node, list | tuple):
         for item in node[:LONGEST]:
             yield from _nodes(key, item)

@@ -10,6 +10,7 @@ import inspect
 import json
 import sys
 import weakref
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
@@ -21,7 +22,7 @@ from keepstep.frameworks.arrays import NNX_CLASSES, is_a, is_array
 from keepstep.frameworks.exposed import STEP_MARK, Event
 from keepstep.frameworks.jax import group as jax_group
 from keepstep.frameworks.jax import measuring
-from keepstep.frameworks.jax.arrays import array_of, fingerprint, is_on_all_ranks, node_of
+from keepstep.frameworks.jax.arrays import array_of, fingerprint, from_node, is_on_all_ranks, node_of, to_node
 from keepstep.frameworks.jax.settings import JaxSettings
 from keepstep.frameworks.plain import Plain, is_generator
 from keepstep.frameworks.profilers import stopping_before
@@ -30,6 +31,7 @@ from keepstep.protocol.rank_config import RankConfig
 from keepstep.reasons import EventReason
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.saved_arrays import loaded
+from keepstep.snapshot.sequences import DEQUE, pack_sequences, unpack_sequences
 from keepstep.snapshot.tree import MAPPINGS, StateError, are_scalars
 from keepstep.verification.selection import MAJOR_ARRAYS, Leaves, Selection, choose_arrays
 from keepstep.verification.sketch import Kind
@@ -53,12 +55,16 @@ class Jax(Plain):
     """The adapter for JAX. ``device`` and ``strategy`` are None, because the script creates its own mesh."""
 
     may_profile = hasattr(jax.profiler, "ProfileData")  # older versions cannot read a profile
+    to_node = staticmethod(to_node)
+    from_node = staticmethod(from_node)
 
     def __init__(self) -> None:
         self.store = jax_group.CoordinationStore() if jax_group.has_joined() else None
         self._initial: dict[str, list[Callable[[], Any]]] = {}  # weak references to each part's arrays, until the first step
         self._finished: list[tuple[Any, list[Callable[[], Any]]]] = []  # each part, and its arrays after the last step
         self._resumed = False
+        self._lengths: dict[str, int] = {}  # of the parts that are lists, as the script has built them
+        self._growing: set[str] = set()  # parts that are saved whole
 
     @classmethod
     def join(cls, environment: RankConfig) -> Jax:
@@ -71,12 +77,19 @@ class Jax(Plain):
 
     def begin(self, parts: dict[str, Any]) -> None:
         super().begin(parts)
+        self._lengths = {name: len(part) for name, part in parts.items() if type(part) is list}
+        self._growing = {name for name, part in parts.items() if not _is_pytree(part)}
         if not self._finished:  # called by ``restore``
             jax_group.connect_devices()
             self._initial = {name: _references(part) for name, part in parts.items()}
 
+    def _pytrees(self, parts: dict[str, Any]) -> dict[str, Any]:
+        """Return the parts that are saved by their leaves. A part that grows would not fit the script's new one."""
+        self._growing |= {name for name, length in self._lengths.items() if type(parts.get(name)) is list and len(parts[name]) != length}
+        return {name: part for name, part in parts.items() if name not in self._growing and _is_pytree(part)}
+
     def wait_for_step(self, parts: dict[str, Any], passed: Collection[str]) -> tuple[EventReason, str] | None:
-        self._finished = [(part, _references(part)) for part in parts.values()]
+        self._finished = [(part, _references(part)) for part in self._pytrees(parts).values()]
         for _, references in self._finished:
             for reference in references:
                 if (array := reference()) is not None and not array.is_deleted():
@@ -118,13 +131,13 @@ class Jax(Plain):
         return JaxSettings(parts, lambda part: _leaves(part) if _is_pytree(part) else {}, _with_nodes)
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
-        trees = {name: _leaves(part) for name, part in parts.items() if _is_pytree(part)}
+        trees = {name: _leaves(part) for name, part in self._pytrees(parts).items()}
         shared, own = super().capture({name: part for name, part in parts.items() if name not in trees})
         for name, leaves in trees.items():
             shared[name], own.parts[name] = {}, {}
             for path, leaf in leaves.items():
                 if not isinstance(leaf, jax.Array):
-                    own.parts[name][path] = leaf
+                    own.parts[name][path] = pack_sequences(leaf, to_node)
                     continue
                 try:
                     (shared if is_on_all_ranks(leaf.sharding) else own.parts)[name][path] = node_of(leaf)
@@ -140,7 +153,7 @@ class Jax(Plain):
         return parts | trees | super().apply({name: part for name, part in parts.items() if name not in trees}, {}, own)
 
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
-        trees = {name: _leaves(part) for name, part in parts.items() if _is_pytree(part)}
+        trees = {name: _leaves(part) for name, part in self._pytrees(parts).items()}
         return {name: {path: getattr(leaf, "shape", ()) for path, leaf in leaves.items()} for name, leaves in trees.items()}
 
     def choose_samples(self, name: str, part: Any) -> Selection | None:
@@ -205,7 +218,7 @@ def _is_pytree(part: Any) -> bool:
         return True
     if hasattr(part, "state_dict") or is_generator(part):
         return False
-    return type(part) not in (list, *MAPPINGS.values()) or _holds_arrays(part)
+    return type(part) not in (list, deque, *MAPPINGS.values()) or _holds_arrays(part)
 
 
 def _holds_arrays(node: Any) -> bool:
@@ -259,6 +272,8 @@ def _restored(name: str, part: Any, saved: dict[str, Any], meshes: Sequence[Any]
     def leaf(keys: Any, like: Any) -> Any:
         node = saved.get(path := jax.tree_util.keystr(keys), like)
         try:
+            if isinstance(node, dict) and DEQUE in node:
+                return unpack_sequences(loaded(node), from_node)
             return array_of(node, like, meshes) if isinstance(node, dict) else loaded(node)
         except (StateError, ValueError) as error:
             raise StateError(f"restore: {name}{path}: {error}. {remedy}") from error

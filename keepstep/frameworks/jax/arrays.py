@@ -75,7 +75,8 @@ def array_of(node: dict[str, Any], like: Any, meshes: Sequence[Any]) -> Any:
     if not is_sharded(data):
         data = sharded(data.shape, [], (0,) * data.ndim, data)
     shape, dtype = tuple(data[SHARDED]), np.dtype(facts["dtype"])
-    if np.shape(like) != (saved_shape := shape[:-1] if facts["key"] else shape):
+    saved_shape = shape[:-1] if facts["key"] else shape
+    if like is not None and np.shape(like) != saved_shape:
         raise StateError(f"it has the shape {np.shape(like)}, but was saved with {saved_shape}")
     if jax.dtypes.canonicalize_dtype(dtype) != dtype:
         raise StateError(f"it was saved as {dtype}, which needs jax_enable_x64")
@@ -91,6 +92,16 @@ def array_of(node: dict[str, Any], like: Any, meshes: Sequence[Any]) -> Any:
     committed = facts["committed"] or sharding.num_devices > 1
     array = jax._src.interpreters.pxla.batched_device_put(kind, sharding, pieces, list(indices), committed=committed)
     return jax.random.wrap_key_data(array, impl=facts["key"]) if facts["key"] else array
+
+
+def to_node(value: Any) -> Any:
+    """Like ``node_of``, but leave other values alone."""
+    return node_of(value) if isinstance(value, jax.Array) else value
+
+
+def from_node(node: dict[str, Any]) -> Any:
+    """Undo ``to_node``, for an array that has no counterpart in the script's new state."""
+    return array_of(node, None, ()) if ARRAY in node else node
 
 
 def _sharding(facts: dict[str, Any], given: Any, meshes: Sequence[Any]) -> Any:

@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader
 
 from keepstep.frameworks.in_place import is_tree
 from keepstep.frameworks.plain import (
+    capture_part,
     derive_generators,
     derive_random,
     load_into,
@@ -29,7 +30,6 @@ from keepstep.frameworks.plain import (
     refuse,
     seed_from,
     set_random_state,
-    state_of,
 )
 from keepstep.frameworks.pytorch import gloo_threads, sizes
 from keepstep.frameworks.pytorch.accumulation import Windows, ranks_may_drift, reopen
@@ -70,6 +70,7 @@ from keepstep.protocol.rank_config import RankConfig
 from keepstep.rank.agreement import Store
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.saved_arrays import loaded
+from keepstep.snapshot.sequences import pack_sequences, unpack_sequences
 from keepstep.snapshot.shards import ENGINE
 from keepstep.snapshot.steady import Owned
 from keepstep.snapshot.tree import StateError
@@ -202,14 +203,18 @@ class Torch:
         if isinstance(part, torch.nn.Module):
             state = self._flat[name].state() if name in self._flat else module_state(unwrap(part))
             weights = state if name in self._flat else self._weights.get(name, frozenset())
-            rest = {key: node_of(value) if isinstance(value, DTensor) else value for key, value in state.items() if key not in weights}
+            rest = {
+                key: node_of(value) if isinstance(value, DTensor) else pack_sequences(value)
+                for key, value in state.items()
+                if key not in weights
+            }
             others, places = noted(rest | (self._engines[name].state() if name in self._engines else {}), self.device)
         elif isinstance(part, torch.optim.Optimizer):
             state = zero_state(part) if is_zero(part) else optimizer_nodes(part.state_dict())
             state = state | ({SCALER: scaler.state_dict()} if (scaler := scaler_of(part)) else {})
             others, places = noted({key: value for key, value in state.items() if key != "state"}, self.device)
         else:
-            return noted(state_of(part), self.device)
+            return noted(capture_part(part), self.device)
         return state | others, places
 
     def structure(self, parts: dict[str, Any]) -> Form:
@@ -358,7 +363,7 @@ def load(part: Any, state: Any, places: Places | None = None, device: torch.devi
         load_optimizer(part, state, frozenset(replaced))
         return part
     if is_tree(part):
-        return placed(state, places or {}, device, part, frozenset(replaced))
+        return unpack_sequences(placed(state, places or {}, device, part, frozenset(replaced)))
     try:
         uploaded = placed(state, places or {}, device)
     except torch.OutOfMemoryError:  # then the object has its large tensors already, and copies into them

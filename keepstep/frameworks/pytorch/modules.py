@@ -14,6 +14,7 @@ from keepstep.frameworks.pytorch.placing import Places, placed
 from keepstep.frameworks.pytorch.sharded import fit_module, read_into
 from keepstep.patches.pytorch import DIRECT_RESTORE
 from keepstep.snapshot.saved_arrays import Reads, loaded
+from keepstep.snapshot.sequences import unpack_sequences
 from keepstep.snapshot.shards import is_sharded, is_subclass
 
 _STATE_DICT = torch.nn.Module.state_dict
@@ -52,7 +53,7 @@ def load_module(module: torch.nn.Module, state: dict[str, Any], places: Places, 
     order, state = list(state), {key: value for key, value in state.items() if key not in done}
     weights = {key: value for key, value in state.items() if isinstance(live.get(key), torch.Tensor) and _is_node(value)}
     others = placed({key: value for key, value in state.items() if key not in weights}, places, device)
-    fitted = loaded(fit_module(state | others, live)) | done
+    fitted = unpack_sequences(loaded(fit_module(state | others, live))) | done
     module.load_state_dict({key: fitted[key] for key in order})  # torch skips the copy of a tensor to itself
     for key in filter(lambda key: is_subclass(state[key]), weights):
         write(live[key], fitted[key])  # the subclass's own copy_ may round

@@ -21,7 +21,7 @@ from tensorflow.python.ops import resource_variable_ops as resources
 
 from keepstep.accelerators.presence import require_gpus
 from keepstep.frameworks.exposed import STEP_MARK, Event
-from keepstep.frameworks.plain import derive_generators, derive_random, load_into, random_state, refuse, set_random_state, state_of
+from keepstep.frameworks.plain import capture_part, derive_generators, derive_random, load_into, random_state, refuse, set_random_state
 from keepstep.frameworks.profilers import stopping_before
 from keepstep.frameworks.tensorflow import legacy_keras, measuring
 from keepstep.frameworks.tensorflow.keras_settings import KerasSettings
@@ -91,7 +91,7 @@ class TensorFlow:
             if _has_variables(part):
                 shared[name], own[name] = _state(part)
             else:
-                own[name] = state_of(part)
+                own[name] = capture_part(part)
         # With another number of ranks, all get rank 0's batch norm statistics.
         lead = [name for name, state in shared.items() if state]
         return shared, OwnState(own, random_state(), lead=lead)

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.frameworks.trainers.replay import DataPosition, private_worker_seeds
 from keepstep.patches.data import PREPARED_LOADER
-from keepstep.position.feed import EARLY, REMEMBERED_AFTER, Feed
+from keepstep.position.feed import EARLY, Feed
+from keepstep.position.order import check_order
 from keepstep.snapshot.tree import StateError
 
 if TYPE_CHECKING:
@@ -23,8 +24,9 @@ class PreparedPosition:
             raise StateError(
                 "restore: KeepStep cannot follow a loader of this version of accelerate. Use 1.6 or newer, and the newest KeepStep"
             )
-        self._loader, self._start, self._data = loader, _patch(type(loader)), DataPosition(run)
+        self._loader, self._start, self._data = loader, _patch(type(loader)), DataPosition(run, checks_order=False)
         self.feed = Feed(lambda _: None)  # ``Feeds`` gives it a voice
+        self.feed.order_warning = check_order(loader.base_dataloader)
         self._states: dict[int, dict[str, Any]] = {}  # after each batch that a prefetcher may hold
         self._loaded: dict[str, Any] | None = None  # until the next pass has begun
         self._is_last = False  # the newest batch ends its epoch, and the loader has not counted that yet
@@ -45,10 +47,10 @@ class PreparedPosition:
         self._loaded = None
         for batch in chain(first, batches):
             self._is_last = self._loader.end_of_dataloader
-            self._states = {number: state for number, state in self._states.items() if number >= feed.trained - REMEMBERED_AFTER}
+            self._states = {number: state for number, state in self._states.items() if number >= feed.oldest_needed}
             if feed.needs_history():
                 self._states[feed.handed_out + 1] = self._state()
-            feed.hand_out(batch)
+            feed.hand_out()
             yield batch
         data.taken, self._is_last, self._is_native = 0, False, False
         feed.end()

@@ -30,6 +30,7 @@ from keepstep.frameworks.trainers.seeking import Anchor, Seeker, dataset_state, 
 from keepstep.frameworks.trainers.support import limit_to_thread
 from keepstep.patches.data import PREPARED_LOADER, SKIP_BATCHES, STATEFUL_LOADER, WORKER_SEEDS
 from keepstep.patches.patch import Patch
+from keepstep.position.order import check_order
 from keepstep.position.sources import DISPATCHER, LOADER, PREPARED
 from keepstep.reasons import EventReason
 
@@ -50,7 +51,8 @@ UNKNOWN = "The training data is a {kind}. A restart reads the epoch again, but l
 class DataPosition:
     """The position in the training data, as a part for ``run.restore``. ``taken`` counts the batches of this epoch."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: Run, checks_order: bool = True) -> None:
+        self._checks_order = checks_order
         self.taken = 0
         self.skipped = 0  # batches that the sampler leaves out in this epoch
         self.seed: list[int] = []  # for this epoch's batches in worker processes
@@ -68,8 +70,7 @@ class DataPosition:
 
     def batches(self, source: Iterable[Any], loaders: Sequence[Any], epoch: int) -> Iterator[Any]:
         """Yield the rest of an epoch from ``source``, which reads ``loaders``. Set ``taken`` to 0 once the epoch has ended."""
-        for kind in {type(loader).__name__ for loader in loaders if not isinstance(loader, DataLoader)}:
-            self._run._session.warn(EventReason.STATE_NOT_SAVED, kind, UNKNOWN.format(kind=kind))
+        self._warn_about_unknown(loaders)
         self._generators = {path: found for i, loader in enumerate(loaders) for path, found in _generators(loader, str(i))}
         self._set_generators(self._restored)
         self._restored, self.seed = {}, [torch.initial_seed(), self._run.rank, epoch]
@@ -86,6 +87,15 @@ class DataPosition:
             self._anchor()  # drops those that no snapshot needs
             yield batch
             mark = self._mark()
+
+    def _warn_about_unknown(self, loaders: Sequence[Any]) -> None:
+        for number, loader in enumerate(loaders, 1):
+            kind = type(loader).__name__
+            if not isinstance(loader, DataLoader):
+                self._run._session.warn(EventReason.STATE_NOT_SAVED, kind, UNKNOWN.format(kind=kind))
+            elif self._checks_order and (warning := check_order(getattr(loader, "base_dataloader", loader))):
+                text = warning.format(name="the training loader" if len(loaders) == 1 else f"training loader {number}")
+                self._run._session.warn(EventReason.STATE_NOT_SAVED, text, text)
 
     def _follow_dataset(self, dataset: Any) -> None:
         if dataset is not None and self._dataset is None and self._began_with is not None:  # after a restart

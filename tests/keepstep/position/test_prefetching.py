@@ -17,9 +17,9 @@ import numpy as np
 import pytest
 import torch
 from torchdata.stateful_dataloader import StatefulDataLoader
-from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
+from torchdata.stateful_dataloader.sampler import RandomSampler, StatefulDistributedSampler
 
-from keepstep.data import Batches
+from keepstep.data import Batches, mark_repeatable, set_prefetch_depth
 from keepstep.frameworks.plain import Plain
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
@@ -107,6 +107,8 @@ def train(shm: Path, step: int, last: int, wrap: Wrap, way: str) -> dict[int, li
     if "stateful" in way:
         torch.manual_seed(3)
         data = StatefulDataLoader(ROWS, 4, shuffle=True, generator=torch.Generator().manual_seed(1) if "generator" in way else None)
+    if is_uncountable(wrap, way):
+        set_prefetch_depth(data, DEPTHS.get(wrap, 0))
     run.restore(data=data)
     source = data.loader(ROWS) if "loader" in way else data
     batches = epochs(lambda: wrap(source)) if "per epoch" in way else wrap(epochs(lambda: source))
@@ -116,8 +118,6 @@ def train(shm: Path, step: int, last: int, wrap: Wrap, way: str) -> dict[int, li
             batch = next(batches)
             if not ("skips" in way and is_bad(batch)):
                 samples.append(batch.tolist())
-        if "holds nothing" in way:
-            del batch
         trained[run.steps + 1] = samples
         run.step()
     getattr(batches, "close", list)()  # ends its thread, as a kill would
@@ -149,14 +149,16 @@ def threaded_and_delayed(batches: Any) -> Iterator[Any]:
     return delayed(threaded(batches))
 
 
-def filtered_and_delayed(batches: Any) -> Iterator[Any]:
-    return delayed(filtered(batches))
+def is_uncountable(wrap: Wrap, way: str) -> bool:
+    """Whether the steps differ, or an epoch has too few of them."""
+    return wrap is filtered or "skips" in way or way == "accumulates, per epoch"
 
 
-WRAPS = [iter, threaded, pooled, filled_first, delayed, lined_up, Preloader, filtered, threaded_and_delayed, filtered_and_delayed]
-WAYS = ["", "per epoch", "holds nothing", "accumulates", "skips", "loader, per epoch, holds nothing", "stateful", "stateful, per epoch"]
+DEPTHS = {filled_first: 2, delayed: 1, lined_up: 2, Preloader: 1, threaded_and_delayed: 1}
+WRAPS = [iter, threaded, pooled, filled_first, delayed, lined_up, Preloader, filtered, threaded_and_delayed]
+WAYS = ["", "per epoch", "loader", "accumulates", "skips", "loader, per epoch", "stateful", "stateful, per epoch"]
 WAYS += ["accumulates, per epoch", "skips, per epoch", "stateful, accumulates, skips"]
-PAIRS = [(threaded, "stateful, accumulates, skips"), (delayed, "stateful, per epoch"), (lined_up, "holds nothing"), (iter, "skips")]
+PAIRS = [(threaded, "stateful, accumulates, skips"), (delayed, "stateful, per epoch"), (lined_up, ""), (iter, "skips")]
 PAIRS += [(iter, "stateful, generator, per epoch"), (lined_up, "stateful, generator")]
 PAIRS += zip(WRAPS, WAYS, strict=False)
 
@@ -205,16 +207,49 @@ def unseen(batches: Any) -> Iterator[Any]:
     return threaded(batches, queue.SimpleQueue)
 
 
-@pytest.mark.slow
-def test_an_unknown_handover_is_followed_by_the_values_in_the_loop(shm: Path) -> None:
-    assert check_restarts(shm, unseen, "skips", [4, 9]) == 0
+def fetch_counts(shm: Path, step: int, counts: list[int]) -> int:
+    """Return the number of batches that count as used."""
+    run, data = start(shm, step), Batches(99, 1)
+    run.restore(data=data)
+    for count in counts:
+        list(itertools.islice(data, count))
+        run.step()
+    return data.state_dict()["sample"]
+
+
+@pytest.mark.parametrize(
+    ("counts", "used"),
+    [([1, 3, 0, 2], 6), ([4, 4, 5], 13), ([6, 4, 4], 12), ([2, 1, 3] * 4, None), ([2, *[1] * 12, 2], None), ([12, *[0] * 11], None)],
+)
+def test_the_counts_show_the_depth_or_the_script_is_asked(shm: Path, counts: list[int], used: int | None) -> None:
+    found = fetch_counts(shm, 0, counts)
+    assert (found, warnings(shm)) == (used, "") if used else "set_prefetch_depth(data, N)" in warnings(shm)
+
+
+def test_a_restart_shows_that_the_first_step_had_only_skipped_a_batch(shm: Path) -> None:
+    fetch_counts(shm, 0, [2, 1, 1])
+    fetch_counts(shm, 3, [1])
+    assert "set_prefetch_depth" in warnings(shm)
+
+
+@pytest.mark.parametrize("length", [6, 10])
+def test_short_last_steps_and_validations_are_no_prefetchers(shm: Path, length: int) -> None:
+    run, data, held_out = start(shm, 0), Batches(length, 1), Batches(99, 1)
+    run.restore(data=data, held_out=held_out)
+    for _ in range(6):
+        for number, _batch in enumerate(data, 1):
+            if number % 4 == 0 or number == length:
+                list(itertools.islice(held_out, 0 if run.steps % 5 else 3))
+                run.step()
+                assert data.state_dict()["sample"] == number % length
+    assert warnings(shm) == ""
 
 
 def test_a_position_that_cannot_be_known_is_reported(shm: Path) -> None:
-    train(shm, 0, STEPS, unseen, "holds nothing")
+    train(shm, 0, STEPS, unseen, "")
     assert "cannot tell which batch of data training has reached" in warnings(shm)
     assert "could not tell" not in warnings(shm)
-    start(shm, STEPS).restore(data=Batches(ROWS, 4, seed=3))
+    train(shm, STEPS, 2 * STEPS, unseen, "")
     assert "could not tell which batch of data" in warnings(shm)
 
 
@@ -262,7 +297,7 @@ def jittered(batches: Any) -> Iterator[Any]:
         (float, 1, iter, ""),
         (random.random, 0, threaded, "before training reaches them"),
         (np.random.rand, 0, Preloader, "before training reaches them"),
-        (float, 0, lambda batches: Preloader(jittered(batches)), "before training reaches them"),
+        (float, 0, lambda batches: lined_up(jittered(batches)), "before training reaches them"),
         (float, 0, lambda batches: threaded(jittered(batches)), "before training reaches them"),
         (np.random.rand, 1, iter, "The workers of data draw random numbers"),
     ],
@@ -277,9 +312,35 @@ def test_random_numbers_that_no_snapshot_sees_are_reported(shm: Path, draw: Any,
     assert warning in warnings(shm) if warning else warnings(shm) == ""
 
 
-def test_a_sampler_that_forgets_its_order_is_reported(shm: Path) -> None:
-    start(shm, 0).restore(data=StatefulDataLoader(ROWS, 4, sampler=torch.utils.data.WeightedRandomSampler([1.0] * 28, 28)))
-    assert "The sampler of data cannot save its order" in warnings(shm)
+class Rows(torch.utils.data.IterableDataset[Any]):
+    def __init__(self, order: Any = ROWS) -> None:
+        self.order = order
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.order)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+@pytest.mark.parametrize(
+    ("dataset", "options", "warning"),
+    [
+        (Rows(), {}, "Its dataset (Rows)"),
+        (mark_repeatable(Rows()), {}, ""),
+        (Rows(RandomSampler(ROWS)), {"num_workers": 1}, ""),  # its iterator has a state
+        (ROWS, {"sampler": torch.utils.data.WeightedRandomSampler([1.0] * 28, 28)}, "Its sampler (WeightedRandomSampler)"),
+        (ROWS, {"batch_sampler": Rows([[0], [1]])}, "Its sampler (Rows)"),
+        (ROWS, {"batch_sampler": [[0], [1]]}, ""),
+        (ROWS, {"batch_size": None, "shuffle": True}, ""),
+        (ROWS, {"num_workers": 2, "in_order": False}, "Remove in_order"),
+    ],
+)
+def test_an_order_that_cannot_be_restored_is_reported_at_the_first_step(shm: Path, dataset: Any, options: Any, warning: str) -> None:
+    run, data, held_out = start(shm, 0), StatefulDataLoader(dataset, **options), StatefulDataLoader(Rows())
+    run.restore(samples=data, held_out=held_out)
+    list(held_out)
+    next(iter(data))
+    run.step()
+    assert warning in warnings(shm) and "order of samples" in warnings(shm) if warning else warnings(shm) == ""
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 import os
 import resource
+from collections import deque
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -82,6 +83,22 @@ def test_errors_name_the_leaf():
     ]:
         with pytest.raises(StateError, match=message):
             restored(state, like)
+
+
+def test_buffers_may_grow():
+    def build():
+        return {"state": {"w": jnp.ones(2), "recent": deque(maxlen=2)}, "empty": [], "filled": [np.ones(1)], "ring": deque()}
+
+    adapter, parts = Jax(), build()
+    adapter.begin(parts)
+    before = adapter.structure(parts)
+    for buffer in (parts["state"]["recent"], parts["empty"], parts["filled"], parts["ring"]):
+        buffer.extend((jnp.array(n / 2), np.arange(2), n) for n in range(3))
+    assert adapter.structure(parts).items() <= before.items()
+    shared, own = adapter.capture(parts)
+    shared, own = unflatten((flat := flatten((shared, own.tree())))[0], [leaf for _, leaf in flat[1]])
+    found = Jax().apply(build(), shared, OwnState.from_tree(own))
+    assert repr(jax.tree.leaves(found)) == repr(jax.tree.leaves(parts))
 
 
 def test_it_notices_a_forgotten_state_and_a_step_that_has_begun():

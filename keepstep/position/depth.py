@@ -1,0 +1,65 @@
+"""Counts how many batches a prefetcher in the training thread holds at the end of a step: its depth. PURE.
+
+A prefetcher fills up in the first step, so that step fetches more than the later ones. This tells nothing if the later ones differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+COMPARED_STEPS = 8  # after which the answer is final
+
+
+def count_depth(counts: Sequence[int]) -> int | None:
+    """Return the depth, given the batches that each step has fetched. Return None if these do not show it."""
+    first, *later = counts
+    if first == 1 or (later and first <= min(later)):
+        return 0
+    if len(later) > 1 and min(later) == max(later) > 0:
+        return first - later[0]
+    return None
+
+
+class PrefetchDepth:
+    """The depth behind one source. ``stated`` comes from the script, and ``restored`` from before a restart."""
+
+    def __init__(self) -> None:
+        self.stated: int | None = None
+        self.restored: int | None = None
+        self.counted: int | None = None
+        self.counts: list[int] = []  # of the first steps
+        self.sizes: set[int] = set()  # the numbers of batches that steps have used
+        self.is_counting = True
+
+    @property
+    def value(self) -> int | None:
+        """None if it is not known."""
+        if self.stated is not None:
+            return self.stated
+        return self.counted if self.restored is None else self.restored
+
+    @property
+    def is_contradicted(self) -> bool:
+        """Whether the counts no longer fit it, as when the first step has only skipped a batch."""
+        if self.stated is not None:
+            return False
+        if self.value and len(self.sizes) > 1:
+            return True
+        return not self.is_counting and self.counted not in (None, self.value)
+
+    def add_step(self, count: int) -> None:
+        """Take the batches that a step has fetched. Leave out the steps in which a prefetcher runs empty or fills up again."""
+        if self.counts:
+            self.sizes.add(count)
+        if not self.is_counting:
+            return
+        self.counts.append(count)
+        self.counted = count_depth(self.counts)
+        if self.counted is None and len(self.counts) > 1 and count_depth(self.counts[:-1]) == 0:
+            self.counted = 0  # only the next step shows whether this one was the short end of an epoch
+        self.is_counting = self.counts[0] > 1 and len(self.counts) <= COMPARED_STEPS
+
+    def drop_short_step(self) -> None:
+        """Call it if the last step has turned out to end an epoch, where it may have found too few batches."""
+        if self.is_counting and not self.counted and self.counts[-1] < self.counts[0]:
+            self.counts.pop()

@@ -1,0 +1,88 @@
+"""Deques and growing lists as parts."""
+
+from __future__ import annotations
+
+from collections import deque
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pytest
+import torch
+
+import keepstep
+from keepstep.protocol.notes import notes
+from keepstep.snapshot.elastic import same
+from keepstep.snapshot.sequences import COLUMNS, DEQUE, NAMED, NUMBERS, STACKED, pack_sequences, unpack_sequences
+from keepstep.snapshot.tree import StateError, flatten
+from tests.keepstep.frameworks.torch_runs import torch_run
+from tests.keepstep.local_runs import plain_run, resumed_run, store_checkpoint
+
+
+class Move(NamedTuple):
+    board: Any
+    following: Any
+    facts: Any
+
+
+def move(n: int) -> Move:
+    return Move(np.full(2 + n % 2, n), torch.full((2,), n / 3) if n % 3 else None, {"score": (n, n / 7, n > 4, np.float16(n), str(n))})
+
+
+class Player(torch.nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.moves: deque[Move] = deque(maxlen=5)
+
+    def get_extra_state(self) -> Any:
+        return self.moves
+
+    def set_extra_state(self, state: Any) -> None:
+        self.moves = state
+
+
+def play(run: Any, last: int) -> list[Any]:
+    ring, history, held, player = deque([move(1)], 9), [], {"recent": (recent := deque(maxlen=2))}, Player()
+    run.restore(ring=ring, history=history, held=held, player=player)
+    while run.steps < last:
+        history.extend(move(len(history)) for _ in range(300))
+        ring.extend(history[-4:])
+        recent.append(ring[0].board * 2)
+        player.moves.extend(history[-2:])
+        run.step()
+    return [ring, history, recent, player.moves]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [torch_run, lambda shm, step: resumed_run(shm, step) if step else plain_run(shm)])
+def test_buffers_are_restored_in_place(shm: Path, tmp_path: Path, start: Any) -> None:
+    play(start(shm, 0), 1)
+    play(start(shm, 1), 4)
+    found = play(start(shm, 4), 5)
+    assert same(found, play(plain_run(None), 5))
+    assert not notes(shm, ())
+    assert same(keepstep.load(store_checkpoint(shm, tmp_path, 5, 1)).read("ring"), found[0])
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [[], [()], [1, 1.0, True, 2**70], [np.array(1), np.int8(1), np.ones(0)], [np.ones(n) for n in range(20)], [deque([1]), deque()]],
+)
+def test_odd_entries_keep_their_types(entries: list[Any]) -> None:
+    flatten(packed := pack_sequences(deque(entries)))
+    assert same(unpack_sequences(packed), deque(entries))
+
+
+@pytest.mark.parametrize("kind", [deque, list])
+def test_many_entries_need_few_arrays(kind: Any) -> None:
+    assert len(flatten(pack_sequences(kind(map(move, range(1100)))))[1]) < 12
+
+
+def test_a_named_tuple_without_its_class_keeps_its_fields() -> None:
+    assert unpack_sequences({NAMED: ["os", "system", "command"], "values": ["false"]}).command == "false"
+
+
+@pytest.mark.parametrize("key", [DEQUE, NAMED, STACKED, NUMBERS, COLUMNS])
+def test_a_forged_length_is_refused(key: str) -> None:
+    with pytest.raises(StateError, match="invalid"):
+        unpack_sequences({key: np.empty((1 << 40, 0)), "maxlen": None})
