@@ -71,7 +71,9 @@ def _held_by(value: Any) -> list[Any] | None:
     if is_a(value, *_IGNORED) or isinstance(value, logging.Logger | logging.LoggerAdapter | MemberDescriptorType):
         return []
     if isinstance(value, FunctionType):
-        used = [] if _is_library(value.__globals__.get("__name__")) else _globals(value.__globals__)
+        module = sys.modules.get(value.__globals__.get("__name__", ""))
+        is_loaded = getattr(module, "__dict__", None) is value.__globals__  # then pickle visits its globals only once
+        used = module if is_loaded or _is_library(value.__globals__.get("__name__")) else _globals(value.__globals__)
         return [used, value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value)]
     if isinstance(value, ModuleType):
         return [] if _is_library(value.__name__) else _globals(vars(value))
