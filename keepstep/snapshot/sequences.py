@@ -112,7 +112,7 @@ def _is_small(value: Any) -> bool:
         return type(value) is torch.Tensor and value.layout is torch.strided and 0 < value.nbytes <= SMALL_ARRAY
     if not is_array(value, type(value)):
         return False
-    return 0 < value.nbytes <= SMALL_ARRAY and (value.ndim > 0 or sys.modules["numpy"].isscalar(value))
+    return bool(0 < value.nbytes <= SMALL_ARRAY and (value.ndim > 0 or sys.modules["numpy"].isscalar(value)))
 
 
 def unpack_sequences(tree: Any, convert: Convert = unchanged) -> Any:
