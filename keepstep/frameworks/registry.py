@@ -361,6 +361,9 @@ class WatchesOptimizers(Protocol):
     def stepped_optimizers(self) -> Sequence[Any]:
         """Called by each ``step``. Return the optimizers that trained in it, so that KeepStep checks a new one at once."""
 
+    def count_device_updates(self) -> int:
+        """Return the most updates that one optimizer has made in the last step. 0 without an accelerator."""
+
 
 @runtime_checkable
 class ListsSaved(Protocol):

@@ -20,6 +20,7 @@ DIFFERS = 0.03  # the smallest that counts as a fault, if it is typical of the a
 DIFFERS_ALONE = 0.25  # likewise for one array, while the others show rounding
 FEWEST_CHANGED = 24  # elements, for a distance that single roundings cannot move
 LARGEST = 1e100  # stands for NaN and infinity
+MOST_UPDATES = 16  # in one step; more may amplify rounding to any distance
 MAX_NAMED = 4
 
 
@@ -43,8 +44,10 @@ class Comparison(NamedTuple):
     path: str | None = None
 
 
-def compare_step(before: Sample, first: Sample, repeated: Sample) -> Comparison:
-    """Compare two results of the step that began with ``before``. Only paths that both have count."""
+def compare_step(before: Sample, first: Sample, repeated: Sample, device_updates: int = 1) -> Comparison:
+    """Compare two results of the step that began with ``before``. Only paths that both have count.
+
+    ``device_updates``: how many updates the step has made on an accelerator."""
     first = {path: reading for path, reading in first.items() if path in repeated}
     if not has_trained(before, first):
         return Comparison(Verification.UNVERIFIED, "changed nothing that was sampled both times")
@@ -59,7 +62,11 @@ def compare_step(before: Sample, first: Sample, repeated: Sample) -> Comparison:
     others = ", ".join(_describe_values(path, first, repeated) for path in hints[:MAX_NAMED])
     if verification.has_passed and others and not has_arrays:
         return Comparison(Verification.UNVERIFIED, f"changed no array of a part, and these values differ: {others}")
-    detail = _describe_result(verification, decisive, deciding, first, repeated)
+    if verification is Verification.DIFFERS and device_updates > MOST_UPDATES and decisive and decisive.kind is not Kind.RATE:
+        return Comparison(Verification.UNVERIFIED, f"differs in {decisive.path}, but its {device_updates} updates may amplify rounding")
+    detail = _describe_result(verification, decisive, first, repeated)
+    if verification.has_passed:
+        detail += _describe_scope([each.path for each in deciding], before, first)
     if others:
         detail += f". These values differ, as times would: {others}" if verification.has_passed else f". Also different: {others}"
     return Comparison(verification, detail, decisive.path if decisive else None)
@@ -93,7 +100,9 @@ def judge_distances(distances: list[Distance]) -> tuple[Verification, Distance |
         if each.kind is Kind.RATE and each.total >= DIFFERS:
             return Verification.DIFFERS, each
     if large := [each for each in unequal if each.trimmed is not None]:  # kernels may round in other ways; then small ones prove nothing
-        return _judge_large_arrays(large)
+        verification, decisive = _judge_large_arrays(large)
+        doubtful = [each for each in unequal if each.kind is not Kind.MINOR and each.total >= DIFFERS_ALONE]
+        return (Verification.UNVERIFIED, doubtful[0]) if verification.has_passed and doubtful else (verification, decisive)
     for each in unequal:
         if each.total >= DIFFERS:
             return Verification.DIFFERS, each
@@ -123,19 +132,26 @@ def _divide_sums(parts: Any, whole: Any) -> float:
     return float(parts.sum()) / float(whole.sum()) if whole.any() else math.inf
 
 
-def _describe_result(result: Verification, decisive: Distance | None, deciding: list[Distance], first: Sample, repeated: Sample) -> str:
-    parts = ", ".join(dict.fromkeys(each.path.partition("/")[0] for each in deciding))
+def _describe_result(result: Verification, decisive: Distance | None, first: Sample, repeated: Sample) -> str:
     if decisive is None:
-        return f"had the same result as before the restart, bit for bit, in samples of {parts}"
+        return "had the same result as before the restart, bit for bit"
     figure = decisive.raw
     if result is Verification.CLOSE:
-        return f"had the same result as before the restart, apart from rounding ({figure * 100:.2g} % of its update), in samples of {parts}"
+        return f"had the same result as before the restart, apart from rounding ({figure * 100:.2g} % of its update)"
     value = _describe_values(decisive.path, first, repeated)
     if np.size(first[decisive.path].values) > 1 and 0 < figure < math.inf:
         value += f", by {figure * 100:.1f} % of its update"
     if result is Verification.UNVERIFIED:
         return f"differs in {value}. That may be rounding or a small fault"
     return f"had another result than before the restart. The first part that differs is {value}"
+
+
+def _describe_scope(paths: list[str], before: Sample, first: Sample) -> str:
+    """Name the parts that the step has changed, and the weights about whose updates it says nothing."""
+    changed = [path for path in paths if path not in before or not are_equal(before[path], first[path])]
+    idle = [path for path in paths if path not in changed and first[path].kind is Kind.WEIGHT]
+    text = ", in samples of " + ", ".join(dict.fromkeys(path.partition("/")[0] for path in changed))
+    return f"{text}. It did not change the samples of {', '.join(idle[:MAX_NAMED])}" if idle else text
 
 
 def _describe_values(path: str, first: Sample, repeated: Sample) -> str:

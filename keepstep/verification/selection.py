@@ -39,7 +39,7 @@ def choose_arrays(arrays: Mapping[_Item, Any], kind: Kind, count: int = MAJOR_AR
 def select_from_state(part: Any) -> Leaves:
     """The ``Selection`` for a tree, a random generator, or an object with ``state_dict``."""
     numbers, arrays = [], {}
-    for path, leaf in islice(_walk(state_of(part), "", MAX_DEPTH), MAX_LEAVES):
+    for path, leaf in _walk(state_of(part), "", MAX_DEPTH, MAX_LEAVES):
         if is_number(leaf):
             numbers.append((path, Kind.NUMBER, leaf))
         elif is_array(leaf):
@@ -48,15 +48,18 @@ def select_from_state(part: Any) -> Leaves:
     return [*spread(numbers, NUMBERS), *((path, kind, arrays[path]) for path, kind in chosen.items())]
 
 
-def _walk(node: Any, path: str, depth: int) -> Iterator[tuple[str, Any]]:
-    children: Iterable[tuple[Any, Any]]
-    if depth and isinstance(node, dict):
-        children = spread(list(islice(node.items(), LARGE_MAPPING)), MAX_KEYS)
-    elif depth and isinstance(node, list | tuple | deque):
-        is_long = len(node) > NUMBERS
-        children = [("length", len(node)), (0, node[0]), ("middle", node[len(node) // 2]), (-1, node[-1])] if is_long else enumerate(node)
-    else:
+def _walk(node: Any, path: str, depth: int, budget: int) -> Iterator[tuple[str, Any]]:
+    """Yield about ``budget`` leaves. The children of a node share it."""
+    children: list[tuple[Any, Any]]
+    if not depth or not isinstance(node, dict | list | tuple | deque):
         yield path, node
         return
+    if isinstance(node, dict):
+        children = list(islice(node.items(), LARGE_MAPPING))
+    elif len(node) > NUMBERS:
+        children = [(0, node[0]), ("middle", node[len(node) // 2]), ("length", len(node)), (-1, node[-1])]
+    else:
+        children = list(enumerate(node))
+    children = spread(children, min(MAX_KEYS, max(2, budget)))
     for key, child in children:
-        yield from _walk(child, f"{path}/{key}", depth - 1)
+        yield from _walk(child, f"{path}/{key}", depth - 1, budget // len(children))

@@ -14,7 +14,7 @@ class Kind(StrEnum):
     """What a difference in a value proves."""
 
     RATE = "rate"  # a learning rate, which no kernel rounds
-    WEIGHT = "weight"  # an array that an update changes
+    WEIGHT = "weight"  # an array that only an update changes
     ARRAY = "array"
     MINOR = "minor"  # an array that may be all rounding noise, such as a bias before a norm
     NUMBER = "number"  # of a part. It may be a time

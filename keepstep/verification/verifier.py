@@ -15,7 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from keepstep.frameworks.arrays import is_a, is_number
-from keepstep.frameworks.registry import Adapter
+from keepstep.frameworks.registry import Adapter, WatchesOptimizers
 from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.sanitizing import cut_text
@@ -67,6 +67,7 @@ class Verifier:
         self._selections: dict[str, Selection] = {}
         self._problem = ""  # why the newest sample lacks something
         self._newest: LateSample | None = None  # of the current step
+        self._is_in_lockstep = False  # all ranks sample now. Only then may we call a ``state_dict``, which may be a collective
         self._base: _Base | None = None
         self._arriving: deque[tuple[_Base, int, LateSample]] = deque()
         self._lock = threading.RLock()  # the thread of a background copy stores sketches too
@@ -103,6 +104,10 @@ class Verifier:
             return
         step, base = self._stage.job_steps, self._base
         self._newest, self._step_seconds = None, seconds
+        follows_snapshot = step == base.step + 1 if base else step > 1 and not self._has_stepped
+        self._is_in_lockstep = follows_snapshot or self._place.world_size == 1
+        if follows_snapshot:
+            self._take_sample(metrics)
         if not self._has_stepped:
             self._has_stepped = True
             self._survey_slots()
@@ -117,6 +122,8 @@ class Verifier:
         """Sample the state from which a restart would resume. ``held_steps``: of the rank's other snapshots."""
         if not self._is_active:
             return
+        if not self._is_in_lockstep:
+            self._newest, self._is_in_lockstep = None, True
         step, sample = self._stage.job_steps, self._take_sample({})
         if self._base and not self._base.has_sketch:
             self._arriving.append((self._base, step, sample))
@@ -148,7 +155,7 @@ class Verifier:
             try:
                 self._newest = LateSample([*self._select_leaves(), *_select_hints(metrics)])
             except Exception as error:  # a part's own code may raise anything, and the next snapshot reports what matters
-                self._newest, self._problem = LateSample(()), f"KeepStep cannot sample the state ({error!r})"
+                self._newest, self._problem = LateSample(()), f"KeepStep cannot sample the state ({type(error).__name__})"
                 self.forget_selections()
             self.sample_seconds = time.perf_counter() - begun
         return self._newest
@@ -159,6 +166,8 @@ class Verifier:
                 continue
             if name not in self._selections:
                 self._selections[name] = self._framework.choose_samples(name, part) or select_from_state
+            if self._selections[name] is select_from_state and hasattr(part, "state_dict") and not self._is_in_lockstep:
+                continue
             for path, kind, leaf in self._selections[name](part):
                 yield name + path, kind, leaf
 
@@ -203,7 +212,6 @@ class Verifier:
             return "The state comes from another job, whose code or settings may differ"
         if sketch is not None and sketch.header.generation == self._origin.get("generation"):
             return None
-        self._take_sample({})
         earlier = f". An earlier resume of this stage was {self._last}" if self._last and self._last.has_passed else ""
         return self._problem or f"No step that has a sketch was repeated{earlier}"
 
@@ -212,9 +220,10 @@ class Verifier:
 
         step = sketch.header.step
         self._expected = None
+        updates = self._framework.count_device_updates() if isinstance(self._framework, WatchesOptimizers) else 1
         try:
             before, rest = unpack_sample(sketch.body)
-            verification, detail, _ = compare_step(before, unpack_sample(rest)[0], repeated.wait())
+            verification, detail, _ = compare_step(before, unpack_sample(rest)[0], repeated.wait(), updates)
         except (ValueError, TypeError, LookupError):
             verification, detail = Verification.UNVERIFIED, "has a sketch that cannot be read"
         if verification is not Verification.UNVERIFIED:

@@ -10,6 +10,7 @@ DeepSpeed, FSDP and accelerate may keep gradients or their count to themselves. 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 from weakref import WeakSet
@@ -39,6 +40,8 @@ class Windows:
         self._stepping: dict[int, Optimizer] = {}  # since the last run.step
         self._stepped: dict[int, Optimizer] = {}  # between the last two calls of run.step
         self._skipped: set[int] = set()  # ids of optimizers that a scaler may have skipped
+        self._updates: Counter[int] = Counter()  # since the last run.step
+        self.most_updates = 0  # of one optimizer in the last step
         self._scalers: list[Any] = []
         self._scaled: list[dict[int, Any]] = []  # each scaler's optimizer states after the last run.step
         self._hiding: list[str] = []  # engines, and optimizers and loaders from accelerate
@@ -80,10 +83,13 @@ class Windows:
     def _on_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if self._is_recording:
             self._stepping[id(optimizer)] = optimizer
+            self._updates[id(optimizer)] += 1
 
     def step_finished(self) -> None:
         self._step_started = False
         self._stepped, self._stepping = self._stepping, {}
+        self.most_updates = max(self._updates.values(), default=0)
+        self._updates.clear()
         self._skipped = set()
         for i, scaler in enumerate(self._scalers):
             if scaler._per_optimizer_states is not self._scaled[i]:  # ``update`` creates a new dict

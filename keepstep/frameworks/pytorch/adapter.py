@@ -300,6 +300,9 @@ class Torch:
     def stepped_optimizers(self) -> Sequence[Any]:
         return self._windows.stepped
 
+    def count_device_updates(self) -> int:
+        return self._windows.most_updates if self.queue else 0
+
     def changed_since_step(self) -> bool:
         return self._windows.changed_since_step
 

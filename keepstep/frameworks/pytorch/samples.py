@@ -51,7 +51,7 @@ def choose_from_optimizer(optimizer: Any) -> Selection:
         for group, index in places:
             for key, value in part.state.get(part.param_groups[group]["params"][index], {}).items():
                 if isinstance(value, torch.Tensor) and value.ndim and value.is_floating_point():
-                    yield f"/{key} of parameter {index} in group {group}", Kind.ARRAY, value
+                    yield f"/{key} of parameter {index} in group {group}", Kind.WEIGHT, value
                     break
 
     return select

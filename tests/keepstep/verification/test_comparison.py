@@ -58,16 +58,32 @@ def test_a_step_without_an_update_proves_nothing() -> None:
     assert compare_step(BEFORE, make_sample(0, 0), make_sample(0, 0)).verification == "unverified"
 
 
+def test_rounding_elsewhere_does_not_excuse_a_scalar() -> None:
+    pairs = (BEFORE, 0.0), (make_sample(), 0.01), (make_sample(ROUNDED, ROUNDED), -5.0)
+    before, first, repeated = (sample | {"alpha": Reading(Kind.WEIGHT, value)} for sample, value in pairs)
+    assert compare_step(before, first, repeated)[::2] == ("unverified", "alpha")
+
+
+def test_weights_without_an_update_are_named() -> None:
+    assert compare_step(BEFORE, make_sample(0), make_sample(0)).detail.endswith("did not change the samples of model/first")
+
+
+def test_many_updates_on_a_device_may_amplify_rounding() -> None:
+    assert compare_step(BEFORE, make_sample(), make_sample(NOISE), device_updates=320).verification == "unverified"
+
+
 def test_a_coarse_type_can_hide_the_answer() -> None:
-    samples = ({"model/w": Reading(Kind.WEIGHT, (1 + (np.arange(256) < count) / 1024).astype(np.float16), 2**-10)} for count in (0, 3, 6))
-    assert compare_step(*samples).verification == "unverified"
+    before, first, repeated = (
+        {"model/w": Reading(Kind.WEIGHT, (1 + (np.arange(256) < count) / 1024).astype(np.float16), 2**-10)} for count in (0, 3, 6)
+    )
+    assert compare_step(before, first, repeated).verification == "unverified"
 
 
 @pytest.mark.parametrize(("total", "loss", "verification"), [(2.0, 5.0, "exact"), (3.0, 5.0, "differs"), (2.0, 9.0, "unverified")])
 def test_without_arrays_the_numbers_decide(total: float, loss: float, verification: str) -> None:
     pairs = (1.0, 6.0), (2.0, 5.0), (total, loss)
-    samples = ({"state/total": Reading(Kind.NUMBER, number), "loss": Reading(Kind.HINT, hint)} for number, hint in pairs)
-    assert compare_step(*samples).verification == verification
+    before, first, repeated = ({"state/total": Reading(Kind.NUMBER, number), "loss": Reading(Kind.HINT, hint)} for number, hint in pairs)
+    assert compare_step(before, first, repeated).verification == verification
 
 
 def test_packing_keeps_every_bit() -> None:

@@ -11,6 +11,7 @@ import pytest
 
 from keepstep.protocol.verification import read_sketches
 from keepstep.run import Run
+from keepstep.verification.selection import select_from_state
 from tests.keepstep.local_runs import assert_verified, plain_run, read_verifications
 
 
@@ -105,3 +106,27 @@ def test_a_part_that_cannot_be_read_between_snapshots_does_no_harm(shm: Path) ->
     for _ in range(6):
         run.step()
     assert read_sketches(shm, 0)[4].header.step == 6
+
+
+@pytest.mark.parametrize("changes", [True, False])
+def test_ranks_call_state_dict_at_the_same_steps_whatever_their_shards_do(shm: Path, changes: bool) -> None:
+    run = plain_run(shm, KEEPSTEP_SNAPSHOT_EVERY="4", KEEPSTEP_WORLD_SIZE="2")
+    calls = []
+
+    class Gathering:
+        def state_dict(self) -> dict[str, Any]:
+            calls.append(run.job_steps)
+            return {"shard": np.full(4, run.job_steps if changes else 0)}
+
+        def load_state_dict(self, state: Any) -> None: ...
+
+    run.restore(model=Gathering())
+    for _ in range(8):
+        run.step()
+    assert [step for step in calls if step > 4] == [5, 8, 8]
+
+
+def test_a_large_branch_does_not_hide_the_others() -> None:
+    layer = {str(index): np.zeros((2, 2)) for index in range(16)}
+    paths = [path for path, _, _ in select_from_state({"base": dict.fromkeys(range(16), layer), "adapter": layer})]
+    assert {path.split("/")[1] for path in paths} == {"base", "adapter"}
