@@ -13,16 +13,19 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Any, NamedTuple
 
+import numpy as np
+import xxhash
+
 from keepstep.compat import StrEnum
 from keepstep.protocol.status_page import MAX_STEP
 from keepstep.snapshot.tree import Packed, is_array, is_torch
+from keepstep.verification.comparison import LARGEST
 
 MARK = "keepstep-fingerprints "
 LINE_BYTES = 4000  # a pipe takes up to 4096 bytes at once, so no other output gets in between
 BUCKETS = 16  # numbers in a sketch; distances between sketches are off by about 20 %
 CHUNK = 1 << 16  # elements
 MAX_PATHS = 200  # per part; further values share one fingerprint
-LARGEST = 1e100  # stands for NaN and infinity in a sketch
 MAX_FINGERPRINTS = 2_000_000  # of a trial; 64 ranks with 60 paths write 384,000 in 100 steps
 LONGEST_LINE = 4 * LINE_BYTES  # that is read; a single long path can exceed LINE_BYTES
 _VARIABLE = re.compile(r"[0-9]+|\{.*\}")  # in keys: numbers, and the settings by which Lightning names a callback
@@ -112,16 +115,11 @@ class _Sum:
     """Adds up values to one fingerprint."""
 
     def __init__(self, kind: Kind) -> None:
-        import numpy as np
-        import xxhash
-
         self._kind, self._hash, self._sketch = kind, xxhash.xxh3_64(), np.zeros(0 if kind is Kind.DISCRETE else BUCKETS)
         self._count = 0  # of the numbers in the sketch
         self._values: set[str | None] = set()
 
     def add(self, leaf: Any) -> None:
-        import numpy as np
-
         if is_array(leaf, type(leaf)) and any(length != 1 for length in leaf.shape):
             self._values.add(None)
             for chunk in _chunks(leaf):
@@ -135,8 +133,6 @@ class _Sum:
             self._add_to_sketch(np.array([value]))
 
     def _add_to_sketch(self, chunk: Any) -> None:
-        import numpy as np
-
         if self._kind is Kind.DISCRETE:
             return
         with np.errstate(all="ignore"):  # the script may have turned warnings into errors
@@ -153,8 +149,6 @@ class _Sum:
 
 def _chunks(array: Any) -> Iterator[Any]:
     """Yield the elements as contiguous NumPy arrays of at most CHUNK, without loss."""
-    import numpy as np
-
     if is_torch(array):
         array = array.detach().cpu()
         array = (array.float() if array.is_floating_point() and array.element_size() < 4 else array).numpy()  # NumPy has no bfloat16
@@ -166,8 +160,6 @@ def _chunks(array: Any) -> Iterator[Any]:
 @cache
 def _tables() -> tuple[Any, Any]:
     """Return a sign and a bucket for each position. They come from a generator of their own, which leaves the script's alone."""
-    import numpy as np
-
     return np.random.RandomState(0).randint(2, size=2 * CHUNK) * 2.0 - 1, np.arange(2 * CHUNK) % BUCKETS
 
 

@@ -1,20 +1,23 @@
 """Finds where a disturbed trial leaves two undisturbed ones, and which difference is the cause of the others. PURE.
 
 Noise is whatever differs without a restart. If the weights and the loss have none, then noise is harmless, like a clock, and everything
-else must be equal in every bit. Otherwise a difference counts only if it stands out from the noise.
+else must be equal in every bit. Otherwise a step must differ by the measure of ``keepstep.verification``, and stand out from the noise.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
-from itertools import accumulate, groupby, zip_longest
+from itertools import groupby, zip_longest
+
+import numpy as np
 
 from keepstep.rank.fingerprints import MAX_FINGERPRINTS, Entry, Fingerprint, Kind, State, TooManyFingerprints
+from keepstep.verification import sketch
+from keepstep.verification.comparison import DIFFERS, DIFFERS_ALONE, measure_distance
 
 States = dict[tuple[int, int], State]  # by (step, rank)
 
@@ -30,8 +33,6 @@ INDIRECT = re.compile(
 NEARBY = 5  # steps before and after a step that show what is usual there
 SOON, SOON_FACTOR, LATER_FACTOR = 10, 5.0, 50.0  # allowed multiples of the noise, within SOON steps of a restart and later: noise grows
 JUMP = 4.0  # a value that is off by this many usual steps did not just follow another one
-NEGLIGIBLE = 0.1  # of a usual step
-COARSE = 0.05  # relative; two noisy runs may agree on a coarse value, such as an accuracy, by chance
 MAX_SERIES = 200_000  # paths, added up over the ranks
 
 
@@ -114,8 +115,8 @@ class _Series:
         if self.noisy_from is not None:
             return None if self.entry.kind is Kind.DISCRETE else next(filter(self._stands_out, self.differs_at), None)
         for step in self.differs_at:
-            coarse = max(self.usual_move(step), COARSE * _distance(self.expected[step], None))
-            if self.entry.kind is Kind.DISCRETE or self.deviation(step) > coarse:
+            # Two noisy runs may agree on a coarse value, such as an accuracy, by chance.
+            if self.entry.kind is Kind.DISCRETE or (self.jumps(step) > 1 and self._measure_step(step) >= DIFFERS):
                 return self.differs_at[0]
         return None
 
@@ -124,28 +125,18 @@ class _Series:
         if not restarts:
             return False
         restart = self._resumed[restarts - 1]
-        floor = NEGLIGIBLE * self.usual_move(step)
-        if step == restart + 1:  # noise adds up over time, so a single move shows much more than the distance
-            usual = [self._veer(self.repeated, each) for each in range(step - NEARBY, step + NEARBY + 1)]
-            usual += [self._veer(self.found, each) for each in range(step - NEARBY, step)]
-            if self._veer(self.found, step) > max(SOON_FACTOR * max(usual), floor):
-                return True
-        between = self._farthest_repeated[bisect_right(self.steps, step + NEARBY)]
-        before = self._farthest_found[bisect_right(self.steps, restart)]
-        factor = SOON_FACTOR if step <= restart + SOON else LATER_FACTOR
-        return self.deviation(step) > max(factor * max(between, before), floor)
+        if self._measure_step(step) < (DIFFERS if step == restart + 1 else DIFFERS_ALONE):
+            return False
+        noise = [self._veer(self.repeated, each) for each in range(step - NEARBY, step + NEARBY + 1)]
+        noise += [self._veer(self.found, each) for each in range(restart - NEARBY, restart + 1)]
+        return self._veer(self.found, step) > (SOON_FACTOR if step <= restart + SOON else LATER_FACTOR) * max(noise)
 
-    @cached_property
-    def _farthest_repeated(self) -> list[float]:
-        return self._accumulate_distances(self.repeated)
-
-    @cached_property
-    def _farthest_found(self) -> list[float]:
-        return self._accumulate_distances(self.found)
-
-    def _accumulate_distances(self, run: Mapping[int, Fingerprint | None]) -> list[float]:
-        """Return, at index n, the largest distance from the undisturbed run within the first n steps."""
-        return list(accumulate((_distance(self.expected[step], run[step]) for step in self.steps), max, initial=0.0))
+    def _measure_step(self, step: int) -> float:
+        """Return the distance of the disturbed step, as a share of an array's update or of a number. Noisy runs begin it apart."""
+        is_array = self.entry.kind is Kind.ARRAY
+        changes = (_minus(run[step], run.get(step - 1) if is_array else None) for run in (self.expected, self.found))
+        expected, found = (sketch.Reading(sketch.Kind.ARRAY, change) for change in map(np.array, changes))
+        return measure_distance(self.entry.path, None, expected, found).total
 
     def _veer(self, run: Mapping[int, Fingerprint | None], step: int) -> float:
         """Return how much the move of a step differs from that in the undisturbed run."""

@@ -107,6 +107,12 @@ def test_noise_is_close_but_does_not_hide_an_optimizer_that_is_in_no_part(noise:
     assert study("optimizer", noise, unsaved="optimizer").verdict == "differs"
 
 
+@pytest.mark.slow
+def test_a_noisy_step_differs_long_after_the_restart() -> None:
+    answer = study("schedule", 1e-6, unsaved="optimizer")
+    assert (answer.verdict, answer.step, answer.part) == ("differs", KILL + 6, "model")
+
+
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("noise", [1e-7, 1e-5, 1e-3, 0.1, 1.0])
 def test_noise_raises_no_false_alarm(noise: float) -> None:
