@@ -178,7 +178,8 @@ def measure(state_dir: Path, case: Case | Relaunch, steps: int, faults: Sequence
         for i, (fault, lost, seconds, first_step_s) in enumerate(recoveries):
             first = "-" if math.isnan(first_step_s) else f"{first_step_s:.2f}"
             title, compared = ("", "") if i else (variant.title, verdict)
-            yield f"| {title} | {fault} | {'-' if lost is None else lost} | {seconds:.2f} | {first} | {compared} |"
+            killed = fault if i else f"{fault}, first recovery"
+            yield f"| {title} | {killed} | {'-' if lost is None else lost} | {seconds:.2f} | {first} | {compared} |"
 
 
 def main() -> None:

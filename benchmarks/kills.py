@@ -25,6 +25,11 @@ class Cost(NamedTuple):
     again: int
 
 
+def split_first(costs: list[Cost]) -> dict[str, list[Cost]]:
+    """Return a job's first recovery apart from the later ones, because KeepStep repeats a step in it to verify the resume."""
+    return {name: some for name, some in (("first", costs[:1]), ("later", costs[1:])) if some}
+
+
 def first_step(job: Job, limit_s: float = 120.0) -> Step:
     step: Step = wait_for(job.steps, limit_s, "the first step")[0]
     return step

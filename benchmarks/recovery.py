@@ -21,7 +21,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from kills import Cost, first_step, kill, settle
+from kills import Cost, first_step, kill, settle, split_first
 from systems import LOSING_NODES, SYSTEMS
 from systems.system import Service, System, end_in_order
 
@@ -80,9 +80,9 @@ def spread(values: Iterable[float], digits: int = 3) -> str:
     return " / ".join("never" if math.isinf(v) else f"{v:.{digits}f}" for v in (statistics.median(values), min(values), max(values)))
 
 
-def ratio(peer: Measured, ours: Measured) -> str:
+def ratio(peer: list[Cost], ours: list[Cost]) -> str:
     """Return the ratio of the medians, and the smallest and largest ratio of two single kills."""
-    theirs, mine = peer.recoveries, ours.recoveries
+    theirs, mine = [c.seconds for c in peer], [c.seconds for c in ours]
     each = statistics.median(theirs) / statistics.median(mine), min(theirs) / max(mine), max(theirs) / min(mine)
     return " / ".join("never" if math.isinf(v) else f"{v:.0f}" for v in each)
 
@@ -91,15 +91,18 @@ def table(ranks: int, seen: dict[str, Measured], systems: dict[str, System] = SY
     lines = [
         f"{ranks} ranks; median / min / max",
         "",
-        "| | kill to next new step, s | steps done again, median (most) | times KeepStep | submit to first step, s | step, ms |",
-        "|---|---|---|---|---|---|",
+        "| | recovery | kill to next new step, s | steps done again, median (most) | times KeepStep | submit to first step, s | step, ms |",
+        "|---|---|---|---|---|---|---|",
     ]
+    ours = split_first(seen["api"].costs) if "api" in seen else {}
     for key, of in seen.items():
-        again = [c.again for c in of.costs if not math.isinf(c.seconds)]
-        lost = f"{statistics.median(again):g} ({max(again)})" if again else "-"
-        compared = ratio(of, seen["api"]) if "api" in seen and key != "api" and of.costs else ""
         step = f"{statistics.median(of.step_seconds) * 1000:.1f}" if of.step_seconds else "-"
-        lines.append(f"| {systems[key].name} | {spread(of.recoveries)} | {lost} | {compared} | {spread(of.starts)} | {step} |")
+        for which, costs in (split_first(of.costs) or {"-": []}).items():
+            again = [c.again for c in costs if not math.isinf(c.seconds)]
+            lost = f"{statistics.median(again):g} ({max(again)})" if again else "-"
+            compared = ratio(costs, ours[which]) if which in ours and key != "api" else ""
+            seconds = spread(c.seconds for c in costs)
+            lines.append(f"| {systems[key].name} | {which} | {seconds} | {lost} | {compared} | {spread(of.starts)} | {step} |")
     if {"plain", "torchrun"} <= seen.keys():
         times = statistics.median(seen["torchrun"].starts) / statistics.median(seen["plain"].starts)
         lines += ["", f"Command to first step with the same script: KeepStep is {times:.1f} times as fast as torchrun (goal: 3)."]

@@ -21,7 +21,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from kills import Cost, first_step, kill
+from kills import Cost, first_step, kill, split_first
 from limits import Limits, measure_limits
 from recovery import spread
 from systems.bare import Bare
@@ -143,12 +143,15 @@ def is_exact(seen: Measured, shape: Shape) -> bool:
 
 def beside_peers(shape: Shape, seen: list[Measured], limits: Limits) -> str:
     lines = [
-        f"| {shape} | stall per save, ms | in plain copies | killed | to the next new step, s | finished steps lost |",
+        f"| {shape} | stall per save, ms | in plain copies | killed | to the next new step, s | steps done again |",
         "|---|---|---|---|---|---|",
     ]
     for each in seen:
         stall = f"{spread((s * 1000 for s in each.stalls), 1)} | {median(each.stalls) / limits.copy_s:.3f}"
-        for fault, costs in each.costs.items():
+        rows = {f"rank, {which} recovery": costs for which, costs in split_first(each.costs.get("rank", [])).items()}
+        if "node" in each.costs:  # these kills come after those of ranks
+            rows["node, later recovery"] = each.costs["node"]
+        for fault, costs in rows.items():
             lines.append(
                 f"| {each.name} | {stall} | a {fault} | {spread((c.seconds for c in costs), 1)} | {spread((c.again for c in costs), 0)} |"
             )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
@@ -39,6 +39,18 @@ def test_cost_of_a_kill(kills: ModuleType) -> None:
 def test_cost_counts_what_a_second_failure_repeats(kills: ModuleType) -> None:
     steps = [kills.Step(1.0, 5, OLD), kills.Step(3.0, 5, NEW), kills.Step(5.0, 5, 33), kills.Step(6.0, 6, 33)]
     assert kills.cost(steps, at=1.5) == (4.5, 2)
+
+
+def test_first_and_later_recoveries_are_shown_apart(kills: ModuleType) -> None:
+    recovery, scale = __import__("recovery"), __import__("scale")
+    ours = [kills.Cost(3.0, 1), kills.Cost(1.0, 0), kills.Cost(2.0, 0)]
+    table = recovery.table(2, {"api": recovery.Measured(costs=ours), "torchrun": recovery.Measured(costs=[kills.Cost(6.0, 5)] * 2)})
+    assert "| first | 3.000 / 3.000 / 3.000 | 1 (1) |" in table
+    assert "| later | 1.500 / 1.000 / 2.000 | 0 (0) |" in table
+    assert "| later | 6.000 / 6.000 / 6.000 | 5 (5) | 4 / 3 / 6 |" in table
+    seen = SimpleNamespace(name="KeepStep", stalls=[0.01], costs={"rank": ours, "node": ours[2:]})
+    rows = scale.beside_peers("small", [seen], SimpleNamespace(copy_s=1.0)).splitlines()[2:]
+    assert [row.split(" | ")[4][:3] for row in rows] == ["3.0", "1.5", "2.0"]
 
 
 def test_goodput_of_a_run_with_one_kill(kills: ModuleType, goodput: ModuleType) -> None:

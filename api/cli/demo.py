@@ -131,6 +131,9 @@ def require_equal(interrupted: Trained, uninterrupted: Trained) -> None:
     """Raise DemoFailed unless the first run recovered from the kill, the second had no failure, and their weights are equal."""
     if not any(i["recovery_seconds"] is not None for i in interrupted.incidents):
         raise DemoFailed("the job has no recovered incident, although a rank was killed")
+    for incident in interrupted.incidents:
+        if incident["verification"] == "differs":
+            raise DemoFailed(f"the resume differs: {incident['verification_detail']}")
     if uninterrupted.incidents:
         raise DemoFailed(f"the run without a kill failed too: {uninterrupted.incidents[0]['message']}")
     if interrupted.weights is None or uninterrupted.weights is None:
@@ -148,7 +151,7 @@ def _play(client: Client, console: Console, gpus: bool, steps: int) -> None:
     console.print(visible(interrupted.text), style="cyan", markup=False)
     console.print(f"\n  interrupted    {interrupted.weights}\n  uninterrupted  {uninterrupted.weights}", soft_wrap=True)
     console.print(
-        f"\n[bold green]EQUAL, bit for bit.[/] The kill cost {lost:.2f} s and {_steps(interrupted.again)} of training. "
+        f"\n[bold green]EQUAL, bit for bit.[/] The kill cost {lost:.2f} s and repeated {_steps(interrupted.again)}. "
         "KeepStep recovered on its own."
     )
 
@@ -222,7 +225,7 @@ class _Training:
 
     def _show_recovery(self) -> None:
         for incident in self._client.incidents(self._job):
-            if incident["recovery_seconds"] is not None:
+            if incident["recovery_seconds"] is not None and incident["verification"]:
                 self._recovery_shown = True
                 phases = ", ".join(f"{name} {ms:.0f}" for name, ms in incident["phases_ms"].items())
                 seconds, again = incident["recovery_seconds"], _steps(incident["lost_steps"])
@@ -230,6 +233,13 @@ class _Training:
                     f"[bold]4.[/] [green]recovered in {seconds:.2f} s[/], {again} lost, "
                     f"state from {incident['restored_from']}\n   {escape(incident['message'])}\n   phases in ms: {phases}"
                 )
+                self._show_verification(incident)
+
+    def _show_verification(self, incident: Incident) -> None:
+        color = "green" if incident["verification"] == "exact" else "yellow"
+        repeated = f"{_steps(incident['verification_steps'])} repeated on purpose"
+        self._console.print(f"   [{color}]verification: {incident['verification']}[/], {repeated}")
+        self._console.print(f"   {escape(incident['verification_detail'])}")
 
     def _ended(self) -> Trained:
         job = self._client.get(self._job)

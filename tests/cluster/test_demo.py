@@ -21,7 +21,7 @@ from tests.users import lay_traps
 
 pytestmark = pytest.mark.slow
 
-INCIDENT = {"recovery_seconds": 0.2, "message": "rank 1 was killed by SIGKILL"}
+INCIDENT = {"recovery_seconds": 0.2, "message": "rank 1 was killed by SIGKILL", "verification": "exact", "verification_detail": "Step 3"}
 INTERRUPTED = Trained("ab" * 32, "To be", 0, [INCIDENT])
 UNBROKEN = replace(INTERRUPTED, incidents=[])
 
@@ -38,6 +38,7 @@ def test_equal_weights_pass() -> None:
         (replace(INTERRUPTED, weights=None), replace(UNBROKEN, weights=None), "without printing the hash"),
         (replace(INTERRUPTED, incidents=[]), UNBROKEN, "no recovered incident"),
         (replace(INTERRUPTED, incidents=[INCIDENT | {"recovery_seconds": None}]), UNBROKEN, "no recovered incident"),
+        (replace(INTERRUPTED, incidents=[INCIDENT | {"verification": "differs"}]), UNBROKEN, "the resume differs: Step 3"),
         (INTERRUPTED, replace(UNBROKEN, incidents=[INCIDENT]), "without a kill failed too"),
     ],
 )
@@ -59,6 +60,7 @@ def test_the_demo_itself(tmp_path: Path, device: str) -> None:
         try:
             shown = "".join(takewhile(lambda line: "Press Enter" not in line, demo.stdout))
             assert "recovered in" in shown, shown
+            assert "verification: exact" in shown, shown
             token = Path(re.findall(r"\S+/token", shown)[0])
             assert token.exists()
             assert "interrupted" in httpx.get(re.findall(r"http://\S+", shown)[-1], follow_redirects=True, trust_env=False, timeout=30).text
