@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from keepstep.reasons import WARNINGS, Affects
+from keepstep.protocol.verification import Verification
+from keepstep.reasons import WARNINGS, Affects, EventReason
 from orchestrator.core.model import Event
 from workers.contract.messages import FollowUp, Incident
 
@@ -27,9 +28,11 @@ def of_incident(incident: Incident, warnings: Iterable[Event]) -> list[Event]:
     """Return those of a job's warnings that put the resume after ``incident`` in doubt."""
     if incident.action in (FollowUp.STOP, FollowUp.RESTART_RANK):  # nothing was restored
         return []
-    return distinct(
-        warning
-        for warning in warnings
-        if WARNINGS[warning.reason] is Affects.EVERY_RESUME
-        or (WARNINGS[warning.reason] is Affects.ONE_RESUME and warning.generation == incident.generation)
-    )
+    return distinct(warning for warning in warnings if _concerns(warning, incident))
+
+
+def _concerns(warning: Event, incident: Incident) -> bool:
+    if warning.reason == EventReason.RESUME_DIFFERS:  # one resume may close the incidents of several generations
+        return incident.verification is Verification.DIFFERS and warning.message.startswith(incident.verification_detail)
+    affects = WARNINGS[warning.reason]
+    return affects is Affects.EVERY_RESUME or (affects is Affects.ONE_RESUME and warning.generation == incident.generation)

@@ -17,6 +17,7 @@ from typing_extensions import is_typeddict
 from keepstep.client import answers
 from keepstep.protocol.protection import ProtectionLevel
 from keepstep.protocol.report import RankPhase, Source
+from keepstep.protocol.verification import Verification
 from orchestrator.core.access import UserRole
 from orchestrator.core.model import NodeState, Wish
 from orchestrator.core.nodes.advice import NodeStatus
@@ -27,7 +28,7 @@ from workers.contract.profiles import ProfileState
 
 ENUMS = (
     AttemptState, CheckLevel, CheckStatus, ConditionStatus, FailureClass, HealthAction, JobState, NodeState, NodeStatus, Outcome,
-    ProfileState, ProtectionLevel, RankPhase, RankState, Severity, Source, UserRole, Wish,
+    ProfileState, ProtectionLevel, RankPhase, RankState, Severity, Source, UserRole, Verification, Wish,
 )  # fmt: skip
 _ENUM_NAMES = {frozenset(enum): enum.__name__ for enum in ENUMS}
 _TYPES = {name: kind for name, kind in vars(answers).items() if is_typeddict(kind)}

@@ -69,6 +69,14 @@ def test_every_view_of_an_incident_shows_its_verification(server: Running) -> No
     assert page_text(server, f"{job.id}/incidents").count("Verification:") == 1
 
 
+def test_a_differing_resume_puts_the_incident_before_it_in_doubt(server: Running) -> None:
+    job = succeeded(server, ("ResumeDiffers", "Step 9 differs. Pass the state", 2), ("ResumeDiffers", "Step 70 differs", 5)).id
+    verdict = {"verification": Verification.DIFFERS, "verification_detail": "Step 9 differs"}
+    with writing(server.control.store._engine) as connection:
+        connection.execute(update(INCIDENTS).filter_by(job_id=job, generation=1).values(verdict))
+    assert [incident["warnings"] for incident in Client().incidents(job)] == [Client().get(job)["warnings"][:1], []]
+
+
 def test_many_warnings_of_one_reason_do_not_hide_another(server: Running) -> None:
     job = succeeded(server, *(("StateChanged", f"step {step}", 9) for step in range(50)), ("LoopStartsOver", TEXT, 9)).id
     for shown in (Client().get(job), *Client().incidents(job)):
