@@ -125,7 +125,7 @@ class EventReason(StrEnum):
     RESUME_VERIFIED = "ResumeVerified"  # a step that was repeated after a restart had the same result
     RESUME_UNVERIFIED = "ResumeUnverified"  # no repeated step was compared after a restart, or the comparison has no clear answer
     RESUME_DIFFERS = "ResumeDiffers"  # a step that was repeated after a restart had another result
-    CURVE_JUMPED = "CurveJumped"  # a loss or a learning rate did not continue where it was before a restart
+    CURVE_JUMPED = "CurveJumped"  # after a resume that stayed unverified, a loss is back at its first value
     LONG_PAUSE = "LongPause"  # no step for a while. The message says which rank is busy and where, which GPU is not free, or for how long
     STAGE_STARTED = "StageStarted"  # the script begins another training
     PACKAGE_CONFLICT = "PackageConflict"  # the job's packages replace an installed framework, are held back by one, or break a package
@@ -160,7 +160,7 @@ class Affects(Enum):
     """Which resumes a warning puts in doubt."""
 
     EVERY_RESUME = auto()
-    ONE_RESUME = auto()  # the one that follows the event's generation
+    ONE_RESUME = auto()  # the one that follows the event's generation, or that a ResumeDiffers describes
     NO_RESUME = auto()  # a resume is right, but the user should act
 
 

@@ -1,4 +1,4 @@
-"""Compares the first metrics after each resume with the job's history. It runs in the recorder's thread, so no rank waits for it."""
+"""Compares the first losses after each resume with the job's history. It runs in the recorder's thread, so no rank waits for it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import numpy as np
 
 from workers.contract.group_spec import GroupSpec
 from workers.metrics.history import History
-from workers.metrics.jumps import STAGE, WINDOWS, Jump, Resume, find_jumps, is_watched
+from workers.metrics.jumps import STAGE, WINDOWS, Jump, Resume, find_jumps, is_loss
 from workers.metrics.series import EMPTY, STEP, Series, between
 
 _log = logging.getLogger(__name__)
@@ -37,11 +37,9 @@ class ResumeCheck:
     def __init__(self) -> None:
         self.warnings: list[tuple[int, str]] = []
         self.pending: dict[int, _Pending] = {}  # by generation
-        self._world_sizes: dict[int, int] = {}  # of the generations that this node has launched
 
     def launched(self, spec: GroupSpec, generation: int, step: int) -> None:
         """Expect the metrics of a generation that continues after ``step``. 0: from scratch, or rank 0 runs on another node."""
-        self._world_sizes[generation] = spec.world_size
         if step:
             self.pending[generation] = _Pending(spec, step)
 
@@ -50,7 +48,7 @@ class ResumeCheck:
         pending = self.pending.get(generation)
         if pending is None or first_step != pending.step + 1:  # also if the script has restored nothing
             return
-        names = [*filter(is_watched, metrics)][:MAX_METRICS]
+        names = [*filter(is_loss, metrics)][:MAX_METRICS]
         new = {name: between(metrics.get(name, EMPTY), 0, pending.step + NEW_STEPS)[: WINDOWS[-1]].copy() for name in names}
         pending.changed |= sum(map(len, new.values())) > sum(len(pending.new[name]) for name in pending.new.keys() - {STAGE})
         pending.new = new | {STAGE: between(metrics.get(STAGE, EMPTY), 0, pending.step + NEW_STEPS).copy()}
@@ -81,9 +79,8 @@ class ResumeCheck:
             return []
         if names := pending.new.keys() - pending.old.keys():
             pending.old |= _read(history, names, min(starts.values()), pending.step)
-        same_size = spec.resources.min_nodes is None or self._world_sizes.get(max(starts)) == spec.world_size
         earlier = [first - 1 for first in starts.values() if first > min(starts.values())]
-        return find_jumps(pending.old, pending.new, Resume(pending.step, earlier, repeatable=same_size and not spec.roles))
+        return find_jumps(pending.old, pending.new, Resume(pending.step, earlier))
 
 
 def _read(history: History, names: set[str], first: int, resumed: int) -> dict[str, Series]:
@@ -95,13 +92,8 @@ def _read(history: History, names: set[str], first: int, resumed: int) -> dict[s
 
 
 def _warning(jumps: list[Jump], step: int) -> str:
-    changes = [
-        f"`{jump.metric}` went from {jump.old:.4g} to {jump.new:.4g}"
-        if jump.repeated is None
-        else f"`{jump.metric}` at step {jump.repeated} was {jump.old:.4g} the first time and is {jump.new:.4g} now"
-        for jump in jumps[:MAX_NAMED]
-    ]
+    changes = "; ".join(f"`{jump.metric}` went from {jump.old:.4g} to {jump.new:.4g}" for jump in jumps[:MAX_NAMED])
     return (
-        f"The curve jumped when training resumed after step {step}: {'; '.join(changes)}. The restart may have lost the weights, the "
-        "optimizer, a schedule or other state. Pass everything that training changes to `run.restore`, and do not reset it afterwards"
+        f"The curve jumped back to its start when training resumed after step {step}: {changes}. The restart may have lost the weights. "
+        "Pass everything that training changes to `run.restore`, and do not reset it afterwards"
     )

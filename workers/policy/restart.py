@@ -59,7 +59,7 @@ from workers.policy.serving import needed, restart_after, tend_restarts
 from workers.policy.starting_over import remember_later_stage, remember_start
 from workers.policy.vacating import save_and_vacate, started_small, too_few_nodes
 from workers.policy.verdict import failed, judge, judge_metrics, judge_success, judge_unseen_files, only_secondary, secondary
-from workers.policy.verification import complete_incidents, judge_resume
+from workers.policy.verification import complete_incidents, is_needless_jump, judge_resume
 from workers.policy.watching import has_served, report_nonfinite, settled, training_since
 
 REAL_CAUSE_S = 0.3  # wait this long for the real cause while all failures are secondary
@@ -114,6 +114,8 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
     """Record notes as events, and keep the newest rank reports and the best step."""
     group = replace(group, since=group.since + seen.lapse_s, fence=max(group.fence, seen.fence))
     for note in seen.notes:
+        if is_needless_jump(group, note):
+            continue
         if not (note.again and any((e.reason, e.message, e.rank) == (note.reason, note.text, note.rank) for e in group.events)):
             group = group.say(now, note.reason, note.text, note.rank, note.generation)
     group = set_preparing(group, _preparing(group, seen), now)

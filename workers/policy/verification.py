@@ -10,7 +10,7 @@ from keepstep.protocol.verification import SketchHeader, Verification
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.contract.messages import Incident, RankReport, ResumeResult
-from workers.policy.group import KEPT_INCIDENTS, Group, Observation, Stage
+from workers.policy.group import KEPT_INCIDENTS, Group, Note, Observation, Stage
 
 MAX_REPEAT_SECONDS = 10.0  # for several steps. A single step may take any time
 VERDICT_S = 30.0  # of new steps; a rank that has no verdict by then could not write it
@@ -116,6 +116,12 @@ def _conclude(group: Group, now: float, verification: Verification, detail: str)
         which = "the restart" if group.kept_step == restore.reached_step else "the first such restart"
         detail += f". KeepStep keeps the state from before {which} as the checkpoint of step {group.kept_step}"
     return group.say(now, EventReason.RESUME_DIFFERS, f"{detail}. {REMEDY}", generation=resume.generation)
+
+
+def is_needless_jump(group: Group, note: Note) -> bool:
+    """Return whether a note guesses from the curve about a resume for which a repeated step has the answer."""
+    answered = (resume for resume in group.verification.resumes if resume.verification not in (None, Verification.UNVERIFIED))
+    return note.reason == EventReason.CURVE_JUMPED and any(note.generation == resume.generation - 1 for resume in answered)
 
 
 def complete_incidents(group: Group) -> Group:

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
 from pathlib import Path
-
-import pytest
 
 from tests.workers.make import spec
 from tests.workers.metrics.recording import Node
@@ -17,9 +14,9 @@ def loss(step: int) -> float:
     return 1 + 400 / (step + 99) + step * 7 % 11 / 1000
 
 
-def resume(node: Node, generation: int, steps: range, losses: Iterable[float], nodes: int = 2, min_nodes: int | None = None) -> None:
-    given = spec(nodes=nodes, storage_url=node.storage, attempt=node.attempt)
-    node.recorder.check.launched(replace(given, resources=replace(given.resources, min_nodes=min_nodes)), generation, steps[0] - 1)
+def resume(node: Node, generation: int, steps: range, losses: Iterable[float]) -> None:
+    given = spec(storage_url=node.storage, attempt=node.attempt)
+    node.recorder.check.launched(given, generation, steps[0] - 1)
     node.restart_rank(generation)
     values = dict(zip(steps, losses, strict=True))
     node.train(steps, lambda step: {"seconds": 9.0**generation, "loss": values[step]})
@@ -39,20 +36,13 @@ def test_only_the_wrong_one_of_quick_restarts_is_named(node: Node) -> None:
     assert not node.recorder.check.pending
 
 
-def test_another_attempt_compares_repeated_steps_as_they_arrive(node: Node, tmp_path: Path) -> None:
+def test_another_attempt_compares_losses_as_they_arrive(node: Node, tmp_path: Path) -> None:
     resume(node, 1, range(1, 100), map(loss, range(1, 100)))
     other = Node(tmp_path / "other", node.storage, attempt=2)
-    resume(other, 2, range(91, 92), [loss(91)])
+    resume(other, 2, range(91, 92), [loss(1)])
     assert found(node) == found(other) == []
-    other.train([92], lambda _: {"loss": 3.0})
-    assert found(other) == found(other) == [(1, "after step 90: `loss` at step 92 was 3.1 the first time and is 3 now")]
-
-
-@pytest.mark.parametrize(("nodes", "warnings"), [(2, 1), (1, 0)])
-def test_a_loss_may_rise_with_a_resize(node: Node, nodes: int, warnings: int) -> None:
-    resume(node, 1, range(1, 900), map(loss, range(1, 900)), min_nodes=1)
-    resume(node, 2, range(900, 910), (2 * loss(step) for step in range(900, 910)), nodes, min_nodes=1)
-    assert len(found(node)) == warnings
+    other.train([92, 93], lambda _: {"loss": 4.9})
+    assert found(other) == found(other) == [(1, "after step 90: `loss` went from 3.139 to 4.9")]
 
 
 def test_a_retry_and_a_start_from_zero_have_nothing_to_compare(node: Node) -> None:

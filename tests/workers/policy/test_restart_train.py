@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import Source
+from keepstep.protocol.verification import Verification
 from keepstep.reasons import EventReason
 from tests.workers.make import (
     DIED,
@@ -33,9 +34,9 @@ from tests.workers.make import (
     status,
 )
 from workers.contract.agent_messages import RestoreOrder
-from workers.contract.messages import FailureClass, GroupPhase, RankReport
+from workers.contract.messages import FailureClass, GroupPhase, RankReport, ResumeResult
 from workers.policy.actions import TakeStacks, Unstage
-from workers.policy.group import AGENT_LOST_S, AGENT_PAUSED_S, AgentSeen, Group, Observation, Stage, new_group
+from workers.policy.group import AGENT_LOST_S, AGENT_PAUSED_S, AgentSeen, Group, Note, Observation, Stage, new_group
 from workers.policy.restart import REAL_CAUSE_S, decide_group
 
 
@@ -214,3 +215,12 @@ def test_best_step_and_attachment_are_remembered() -> None:
     after = decide_group(replace(TRAINS, reports_steps=False), ranks_seen(rank(0, step=47), rank(1, step=46)), NOW).group
     assert (after.best_step, after.reports_steps, [r.rank for r in after.ranks]) == (47, True, [0, 1])
     assert decide_group(TRAINS, ranks_seen(rank(0, generation=2, step=99), rank(1)), NOW).group.best_step == 40
+
+
+@pytest.mark.parametrize(
+    ("verdict", "age", "warns"), [("close", 0, False), ("differs", 0, False), ("unverified", 0, True), ("exact", 1, True)]
+)
+def test_a_jump_counts_only_after_an_unverified_resume(verdict: str, age: int, warns: bool) -> None:
+    group = TRAINS.with_verification(resumes=(ResumeResult(GENERATION - age, Verification(verdict)),))
+    seen = replace(ranks_seen(rank(0), rank(1)), notes=(Note(EventReason.CURVE_JUMPED, "it jumped", generation=GENERATION - 1),))
+    assert ("CurveJumped" in said(decide_group(group, seen, NOW))) == warns
