@@ -17,6 +17,7 @@ from keepstep.snapshot.tree import StateError
 # With these, a step would not train the batch at the saved position.
 _REFUSED = {"RepeatDataset": ".repeat()", "CacheDataset": ".cache()", "ShuffleDataset": ".shuffle()"}
 _DEFAULT_SEED = 87654321  # what TensorFlow reports if the script has set none
+_SEEDS_ARRAYS = tuple(map(int, keras.__version__.split(".")[:2])) >= (3, 16)  # Keras then has a fixed seed of its own
 _UNSEEDED = (
     "This fit shuffles its data, but TensorFlow has no global seed. So a restart may repeat some samples of the epoch, and leave out "
     "others. Call keras.utils.set_random_seed before you create the data"
@@ -39,7 +40,7 @@ class FitInput:
         kinds = {path[-1] for _, path in self._datasets}
         self.is_arrays = any(tf.is_tensor(leaf) or hasattr(leaf, "ndim") for leaf in tf.nest.flatten(self._x))
         self._shuffle = arguments.get("shuffle") if self.is_arrays else "ShuffleDataset" in kinds
-        self._has_global_seed = tf.compat.v1.get_seed(1)[0] != _DEFAULT_SEED
+        self._is_seeded = tf.compat.v1.get_seed(1)[0] != _DEFAULT_SEED or (self.is_arrays and _SEEDS_ARRAYS and not is_legacy)
         self.has_cache = "CacheDataset" in kinds
         # An epoch depends on how much of the earlier ones was read.
         self.spans_epochs = self._has_steps or "RepeatDataset" in kinds or (self.is_arrays and is_legacy)
@@ -66,11 +67,11 @@ class FitInput:
             return _UNKNOWN.format(source=f"a {type(self._x).__name__}")
         if any(path[-2:] == ("FlatMapDataset", "TensorDataset") for _, path in self._datasets):
             return _UNKNOWN.format(source="Dataset.from_generator")
-        return _UNSEEDED if self._shuffle and not self._has_global_seed and not self.needs_seed else None
+        return _UNSEEDED if self._shuffle and not self._is_seeded and not self.needs_seed else None
 
     def control_shuffle(self) -> ExitStack:
         """Make Keras shuffle arrays by ``set_seed`` if the script has no seed. A global one would give each epoch the same order."""
-        if self._has_global_seed or not self.is_arrays or self._shuffle is not True:
+        if self._is_seeded or not self.is_arrays or self._shuffle is not True:
             return ExitStack()
 
         def shuffle(indices: Any) -> Any:
