@@ -14,21 +14,15 @@ READS = re.compile(
     re.MULTILINE,
 )
 READ_A_JOB = {
-    "keepstep/client/guesses.py",
     "keepstep/frameworks/attributes/allowlist.py",
     "keepstep/frameworks/attributes/kinds.py",
     "keepstep/frameworks/attributes/tracking.py",
     "keepstep/frameworks/attributes/values.py",
     "keepstep/frameworks/jax/group.py",
-    "keepstep/frameworks/pytorch/profiling.py",
-    "keepstep/frameworks/pytorch/timeouts.py",
-    "keepstep/frameworks/tensorflow/keras_input.py",
-    "keepstep/frameworks/trainers/lightning_fit.py",
-    "keepstep/keras.py",
-    "keepstep/launcher/cold_start.py",
     "keepstep/launcher/import_order.py",
+    "keepstep/launcher/import_scan.py",
     "keepstep/launcher/side_effects.py",
-    "keepstep/launcher/warm_imports.py",
+    "keepstep/position/memory.py",
     "keepstep/rank/loops.py",
     "keepstep/rank/user_code.py",
     "keepstep/unsaved/script.py",
@@ -42,5 +36,4 @@ READ_OUR_SOURCE = {"keepstep/rank/crashes.py", "api/server/answers/openapi.py"}
 def test_only_the_listed_files_inspect_code() -> None:
     files = (file for package in ("api", "keepstep", "orchestrator", "workers") for file in (ROOT / package).rglob("*.py"))
     readers = {str(file.relative_to(ROOT)) for file in files if READS.search(file.read_text())}
-    assert readers >= READ_OUR_SOURCE
-    assert sorted(readers - READ_A_JOB - SHOW_STACKS - READ_OUR_SOURCE) == []
+    assert readers == READ_A_JOB | SHOW_STACKS | READ_OUR_SOURCE

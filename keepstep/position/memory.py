@@ -1,27 +1,30 @@
 """Shows whether functions remember anything between calls, by a digest of all that they can reach.
 
-Pickle walks the objects, also those of native code. We add what it only names: closures, globals, classes and modules. We do not
-know which globals a function uses, so all of its module count.
+Pickle walks the objects, also those of native code. We add what it only names: closures, globals, classes and modules.
 """
 
 from __future__ import annotations
 
+import dis
+import gc
 import logging
 import pickle
 import sys
 from abc import ABC
 from functools import cache, cached_property
-from types import CellType, FunctionType, MappingProxyType, MemberDescriptorType, MethodType, ModuleType
+from importlib.util import resolve_name
+from types import CellType, CodeType, FunctionType, MappingProxyType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 import torch
 import xxhash
 
 from keepstep.frameworks.arrays import is_a
-from keepstep.rank.user_code import is_user_file
 
 MAX_BYTES = 32 << 20
-_CACHED_FUNCTION = type(cache(int))
+# Their globals and classes remember no samples. Their objects may.
+_LIBRARIES = {*sys.stdlib_module_names, "torch", "torchvision", "torchaudio", "numpy", "pandas", "pyarrow", "PIL", "regex", "keepstep"}
+_LIBRARIES |= {"datasets", "transformers", "accelerate", "trl", "lightning", "pytorch_lightning", "tokenizers", "tiktoken", "sentencepiece"}
 # These change, but only in their caches or through training. Reading the stream again would not bring that back.
 _IGNORED = (
     "transformers.tokenization_utils_base.PreTrainedTokenizerBase",
@@ -33,8 +36,6 @@ _IGNORED = (
     "pytorch_lightning.trainer.trainer.Trainer",
     "keepstep.run.Run",
 )
-# Globals that belong to training.
-_TRAINING = ("torch.nn.Module", "torch.optim.Optimizer", "torch.utils.data.DataLoader", "transformers.trainer.Trainer")
 
 
 def memory_of(value: Any) -> tuple[int, int] | None:
@@ -71,24 +72,14 @@ def _held_by(value: Any) -> list[Any] | None:
     if is_a(value, *_IGNORED) or isinstance(value, logging.Logger | logging.LoggerAdapter | MemberDescriptorType):
         return []
     if isinstance(value, FunctionType):
-        module = sys.modules.get(value.__globals__.get("__name__", ""))
-        is_loaded = getattr(module, "__dict__", None) is value.__globals__  # then pickle visits its globals only once
-        used = module if is_loaded or _is_library(value.__globals__.get("__name__")) else _globals(value.__globals__)
+        used = [] if _is_library(value.__globals__.get("__name__")) else _globals(value.__code__, value.__globals__)
         return [used, value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value)]
     if isinstance(value, ModuleType):
-        return [] if _is_library(value.__name__) else _globals(vars(value))
+        return [] if _is_library(value.__name__) else _members(value)
     if isinstance(value, type):
-        return [] if _is_library(value.__module__) else [value.__bases__, _members(vars(value))]
-    if isinstance(value, CellType):
-        return [] if value == CellType() else [value.cell_contents]
-    if isinstance(value, MethodType | staticmethod | classmethod):
-        return [value.__func__, getattr(value, "__self__", None)]
-    if isinstance(value, MappingProxyType):
-        return [dict(value)]
-    if isinstance(value, property):
-        return [value.fget, value.fset]
-    if isinstance(value, _CACHED_FUNCTION):  # it hides its results, so each call counts as a change
-        return [] if _is_library(value.__module__) else [value.cache_info()]
+        return [] if _is_library(value.__module__) else [value.__bases__, _members(value)]
+    if isinstance(value, (CellType, MethodType, MappingProxyType, property, staticmethod, classmethod, type(_names))):
+        return gc.get_referents(value)
     if isinstance(value, cached_property):
         return [value.func]
     if isinstance(value, torch.Tensor):
@@ -98,15 +89,24 @@ def _held_by(value: Any) -> list[Any] | None:
 
 
 def _is_library(module: Any) -> bool:
-    """The globals and classes of a library remember no samples. Its objects may."""
-    file = getattr(sys.modules.get(module), "__file__", None)
-    return module != "__main__" and not (file and is_user_file(file))
+    return str(module).partition(".")[0] in _LIBRARIES
 
 
-def _members(space: Any) -> list[Any]:
-    members = (item for item in space.items() if not item[0].startswith("__annotate"))  # Python 3.14 adds these functions
+def _members(owner: Any) -> list[Any]:
+    members = (item for item in vars(owner).items() if not item[0].startswith("__annotate"))  # Python 3.14 adds these functions
     return [value for name, value in members if callable(value) or not (name.startswith("__") or name in vars(ABC))]
 
 
-def _globals(space: dict[str, Any]) -> list[Any]:
-    return [value for value in _members(space) if not is_a(value, *_TRAINING)]
+def _globals(code: CodeType, space: dict[str, Any]) -> list[Any]:
+    variables, imports = _names(code)
+    modules = [resolve_name(name, space.get("__package__")) for name in imports]
+    nested = [_globals(each, space) for each in code.co_consts if isinstance(each, CodeType)]
+    return [*map(space.get, variables), *(sys.modules.get(name) for name in modules if not _is_library(name)), *nested]
+
+
+@cache
+def _names(code: CodeType) -> tuple[list[str], list[str]]:
+    """Return the globals that the code reads, and the modules that it imports."""
+    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+    imports = ["." * steps[i - 2].argval + step.argval for i, step in enumerate(steps) if step.opname == "IMPORT_NAME"]
+    return [step.argval for step in steps if step.opname == "LOAD_GLOBAL"], imports

@@ -34,10 +34,6 @@ _SEEKING = {"ExamplesIterable", "SelectColumnsIterable"} | {
 }
 _SHUFFLING = {"BufferShuffledExamplesIterable", "InterleavedShardsExamplesIterable"}
 _KNOWN_SHUFFLES = ("5.1.", "5.2.")  # the versions of datasets that shuffle in rounds, as far as we have tested
-_MAY_REMEMBER = (
-    "keepstep: The stream's functions can reach an object that changes or cannot be read, so a restart reads the epoch up to its position. "
-    "If they remember nothing between samples, move them to a file of their own"
-)
 DIFFERS = (
     "The stream of {name} gave other samples than before the restart, so some may now be skipped or repeated. Pass a seed to shuffle, "
     "keep its files unchanged, and move random augmentation from map to the loader's collate_fn"
@@ -98,8 +94,7 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
 
     def _continued(self) -> Iterator[Any]:
         goal, memory = (self._count, self._checksum), _memory(self._dataset) if self._seeks else None
-        if self._seeks and memory is None:
-            self._stop_seeking()
+        self._seeks = memory is not None
         for failed_seeks, anchor in enumerate([*self._anchors[: self._seeks], [0, 0, self._origin]]):
             if not anchor[0] and goal[0] > 2 * COMPARED:
                 print(f"keepstep: The stream cannot seek exactly, so this restart reads {goal[0]} samples again", flush=True)
@@ -114,10 +109,6 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
                 self._warn(DIFFERS)
         yield from samples
 
-    def _stop_seeking(self) -> None:
-        self._seeks = False
-        print(_MAY_REMEMBER, file=sys.stderr, flush=True)
-
     def _read(self, anchor: list[Any], memory: tuple[int, int] | None) -> Iterator[Any]:
         self._count, self._checksum, state = anchor
         self._anchors, before = [anchor], None
@@ -127,8 +118,7 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
             after = self._dataset.state_dict() if is_due else None
             # A state that does not move with the next sample is ahead of it.
             if before and after and after != before:
-                if _memory(self._dataset) != memory:
-                    self._stop_seeking()
+                self._seeks = _memory(self._dataset) == memory
                 self._anchors = [self._anchors[-1], [self._count, self._checksum, before]] if self._seeks else []
                 after = None
             self._count, self._checksum, before = self._count + 1, checksum_of(sample, self._checksum), after

@@ -96,10 +96,6 @@ def find_calls() -> list[Call]:
     ]
 
 
-def locals_of(frame: FrameType) -> dict[str, Any]:
-    return _copy_locals(frame) or {}
-
-
 def _copy_locals(frame: FrameType) -> dict[str, Any] | None:
     """Before Python 3.13, ``f_locals`` writes a function's variables into the dict that ``locals()`` returns, and leaves them there."""
     code = frame.f_code

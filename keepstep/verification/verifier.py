@@ -75,11 +75,6 @@ class Verifier:
         self._pinned_step = 0
         self._step_seconds = self.sample_seconds = 0.0
 
-    @property
-    def wants_repeat(self) -> bool:
-        """Whether the next resume should repeat a step, because none of this job and stage has passed."""
-        return self._is_active and not (self._last and self._last.has_passed)
-
     def begin(self, restored: OwnState | None) -> None:
         """Ranks with roles train asynchronously, so no step can be repeated. A trial makes its own comparison, or measures."""
         self._is_active = self._environment.verifies and self._environment.role is None and self._environment.trial is None

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
 from itertools import accumulate, islice, pairwise
 from typing import Any
 
 import datasets
+import numpy as np
 import pyarrow as pa
 import pytest
 from datasets.distributed import split_dataset_by_node
@@ -15,9 +17,20 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from keepstep.position.checksums import SeekFailed
 from keepstep.position.streams import DIFFERS, ExactStream, can_seek
-from tests.stacks.stream_functions import OPERATIONS, numbers
 
+OPERATIONS: dict[str, Callable[[Any], Any]] = {
+    "map": lambda stream: stream.map(lambda row: {"n": row["n"] + 1}),
+    "filter": lambda stream: stream.filter(lambda row: row["n"] % 5),
+    "batched": lambda stream: stream.map(lambda rows: {"n": rows["n"][::2]}, batched=True, batch_size=17),
+    "format": lambda stream: stream.with_format("numpy"),
+    "select": lambda stream: stream.select_columns("n"),
+    "shuffle": lambda stream: stream.shuffle(generator=np.random.Generator(np.random.MT19937(1)), buffer_size=9, max_buffer_input_shards=1),
+}
 operations = st.lists(st.sampled_from(list(OPERATIONS)), max_size=2, unique=True)
+
+
+def numbers(spans: list[tuple[int, int]]) -> Iterator[Any]:
+    return ({"n": n} for span in spans for n in range(*span))
 
 
 def source(sizes: list[int]) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
@@ -12,21 +13,55 @@ import datasets
 import pytest
 from datasets.distributed import split_dataset_by_node
 from torchdata.stateful_dataloader import StatefulDataLoader
+from transformers import BertTokenizer
 from trl import pack_dataset
 
 from keepstep.position.streams import ExactStream, can_seek
 from keepstep.rank.restoring import indivisible
 from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
-from tests.stacks.stream_functions import (
-    ROWS,
-    blocks,
-    generated_without_duplicates,
-    is_wanted,
-    new_reads,
-    tokenize,
-    with_tokenizer,
-    without_duplicates,
-)
+
+ROWS = 600
+READS = os.memfd_create("reads")  # a counter in memory would keep the stream from seeking
+
+
+def new_reads() -> int:
+    count = os.fstat(READS).st_size
+    os.ftruncate(READS, os.lseek(READS, 0, os.SEEK_SET))
+    return count
+
+
+def tokenize(row: dict[str, Any]) -> dict[str, Any]:
+    os.write(READS, b".")
+    return {"input_ids": [row["n"]] * (1 + row["n"] % 3)}
+
+
+def blocks(rows: dict[str, Any]) -> dict[str, Any]:
+    tokens = [token for row in rows["input_ids"] for token in row]
+    return {"input_ids": [tokens[i : i + 3] for i in range(0, len(tokens), 3)]}
+
+
+def without_duplicates(stream: Any) -> Any:
+    is_new = remembering()
+    return stream.filter(lambda row: is_new(row["input_ids"][0]))
+
+
+def remembering() -> Callable[[int], bool]:
+    state: Any = {"seen": set()}  # the only duplicates are the last rows, which no check right after a seek would notice
+    return lambda n: (key := n % (ROWS - 5)) not in state["seen"] and not state["seen"].add(key)
+
+
+def generated_without_duplicates(_: Any) -> Any:
+    is_new = remembering()
+
+    def rows(firsts: list[int]) -> Any:
+        return ({"n": n} for first in firsts for n in range(first, first + 100) if is_new(n))
+
+    return datasets.IterableDataset.from_generator(rows, gen_kwargs={"firsts": [*range(0, ROWS, 100)]}).map(tokenize)
+
+
+def with_tokenizer(stream: Any) -> Any:
+    tokenizer = BertTokenizer()  # its first call changes its settings
+    return stream.map(lambda row: {"more": tokenizer(str(row), truncation=True, max_length=4)["input_ids"]})
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +81,7 @@ def stream(files: Any) -> Any:
     ("build", "seeks"),
     [
         pytest.param(lambda rows: rows, True, id="map"),
-        pytest.param(lambda rows: rows.skip(7).filter(is_wanted).with_format("torch"), True, id="filter"),
+        pytest.param(lambda rows: rows.skip(7).filter(lambda row: row["input_ids"][0] % 5).with_format("torch"), True, id="filter"),
         pytest.param(lambda rows: rows.map(blocks, batched=True, batch_size=17), True, id="batched"),
         pytest.param(lambda rows: pack_dataset(rows, 4, map_kwargs={"batch_size": 30}), True, id="packed"),
         pytest.param(lambda rows: pack_dataset(rows, 4, "wrapped", {"batch_size": 30}), True, id="wrapped"),

@@ -38,7 +38,6 @@ FORGETTING = [
 @pytest.mark.parametrize("code", [*REMEMBERING, *UNREADABLE, *FORGETTING])
 def test_only_a_function_that_forgets_keeps_its_digest(monkeypatch: pytest.MonkeyPatch, code: str) -> None:
     monkeypatch.setitem(sys.modules, "script", script := ModuleType("script"))
-    script.__file__ = __file__
     exec(IMPORTS + code, vars(script))
     before = memory_of(script.f)
     assert memory_of(script.f) == before

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 from keepstep.protocol.verification import read_sketches
-from keepstep.run import Run
 from keepstep.verification.selection import select_from_state
 from tests.keepstep.local_runs import assert_verified, plain_run, read_verifications
 
@@ -20,7 +19,7 @@ def named_stage(alone: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEEPSTEP_STAGE", "training")
 
 
-def train(shm: Path, after: int, until: int, generation: int = 0, scale: float = 1.0, window: int = 1, **variables: str) -> Run:
+def train(shm: Path, after: int, until: int, generation: int = 0, scale: float = 1.0, window: int = 1, **variables: str) -> None:
     restore = json.dumps({"step": after, "source": "memory"} if after else None)
     run = plain_run(shm, KEEPSTEP_RESTORE=restore, KEEPSTEP_GENERATION=str(generation), **variables)
     state = run.restore(state={"weights": np.ones((40, 40))}).state
@@ -28,23 +27,22 @@ def train(shm: Path, after: int, until: int, generation: int = 0, scale: float =
         if (run.steps + 1) % window == 0:
             state["weights"] += scale * np.random.default_rng(run.steps).normal(size=(40, 40))
         run.step()
-    return run
 
 
-def test_after_one_passed_resume_no_repeat_is_wanted(shm: Path) -> None:
-    assert train(shm, 0, 9)._session.snapshots.verifier.wants_repeat
+def test_sketches_and_snapshots_remember_a_passed_resume(shm: Path) -> None:
+    train(shm, 0, 9)
     train(shm, 8, 20, 1)
     assert_verified(shm, 1)
     assert read_sketches(shm, 0)[19].header.last_verification == "exact"
     for sketch in shm.glob("sketch-*"):  # as on a new node
         sketch.unlink()
-    assert not train(shm, 20, 21, 2)._session.snapshots.verifier.wants_repeat
+    train(shm, 20, 21, 2)
     assert "An earlier resume of this stage was exact" in read_verifications(shm, 1)[0]
 
 
 def test_another_result_names_its_part(shm: Path) -> None:
     train(shm, 0, 9)
-    assert train(shm, 8, 9, 1, scale=1.5)._session.snapshots.verifier.wants_repeat
+    train(shm, 8, 9, 1, scale=1.5)
     (text,) = read_verifications(shm, 1)
     assert text.startswith("differs: Step 9")
     assert "state/weights, by 50.0 %" in text
