@@ -78,7 +78,7 @@ def _class_files(kind: type) -> tuple[str, ...]:
     return tuple(dict.fromkeys(file for file in files if file and file.endswith(".py") and is_user_file(file)))
 
 
-def user_frames() -> list[FrameType]:
+def _user_frames() -> list[FrameType]:
     """Return the frames of the user's code in this thread, innermost first. The last is the script: those of the launcher are left out."""
     frames, frame = [], sys._getframe(1).f_back
     while frame is not None:
@@ -92,7 +92,7 @@ def user_frames() -> list[FrameType]:
 def find_calls() -> list[Call]:
     """Return the user's lines that have led to this call, innermost first. Drop them soon, because they keep tensors alive."""
     return [
-        Call(os.path.abspath(frame.f_code.co_filename), frame.f_lineno, _copy_locals(frame), frame.f_globals) for frame in user_frames()
+        Call(os.path.abspath(frame.f_code.co_filename), frame.f_lineno, _copy_locals(frame), frame.f_globals) for frame in _user_frames()
     ]
 
 

@@ -208,7 +208,7 @@ class Verifier:
         if sketch is not None and sketch.header.generation == self._origin.get("generation"):
             return None
         earlier = f". An earlier resume of this stage was {self._last}" if self._last and self._last.has_passed else ""
-        return self._problem or f"No step that has a sketch was repeated{earlier}"
+        return self._problem or f"No recorded update was repeated{earlier}"
 
     def _compare(self, sketch: SketchFile, repeated: LateSample) -> None:
         from keepstep.verification.comparison import compare_step  # a script without NumPy loads it only now

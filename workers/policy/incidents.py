@@ -106,10 +106,13 @@ def _describe_cost(group: Group, incident: Incident) -> str:
     verification = resumes[-1].verification if resumes else None
     if verification is Verification.DIFFERS:
         return f", {lost_text(group, incident.lost_steps + incident.verification_steps, differs=True)}"
-    text = f", {lost_text(group, incident.lost_steps)}"
+    if group.doubts:
+        text, on_purpose = f", {lost_text(group, incident.lost_steps + incident.verification_steps)}", ""
+    else:
+        text = f", {lost_text(group, incident.lost_steps)}"
+        on_purpose = f", {incident.verification_steps} repeated on purpose" if incident.verification_steps else ""
     if not resumes or incident.restored_from is Source.NONE:
         return text
-    on_purpose = f", {incident.verification_steps} repeated on purpose" if incident.verification_steps else ""
     return f"{text}{on_purpose}; verification: {verification or 'none yet'}"
 
 

@@ -19,7 +19,7 @@ from workers.policy.group import Group, Observation, holders
 from workers.policy.locating import is_in_all_slots, older_states
 from workers.policy.verification import MAX_REPEAT_SECONDS, find_exemption, is_proven, repeat_base
 
-NO_BASE = f"The nodes held no older snapshot with a sketch from which the newest one is a step or {MAX_REPEAT_SECONDS:.0f} s away"
+NO_BASE = f"KeepStep goes back only if a snapshot lies right before an update, at most one step or {MAX_REPEAT_SECONDS:.0f} s earlier"
 INTERRUPTED = "The last restart had already tried to repeat a step, so this one took the newest state"
 STILL_HELD = "The nodes still hold the state from before a resume that differed"
 

@@ -21,7 +21,14 @@ from orchestrator.core.studies.trials import Trial, Trials, trial_spec
 FEWEST_STEPS = 3  # one before, between and after the disturbances
 Verdict = Literal["exact", "close", "differs", "unknown"]
 # Warnings with these words are about inputs of training, so the trials show whether they apply.
-ONLY_A_RISK = ("may not resume bit for bit", "reads the epoch again", "unless you seed each one")
+ONLY_A_RISK = (
+    "may not resume bit for bit",
+    "reads the epoch again",
+    "unless you seed each one",
+    "restore the order of",
+    "save the order of",
+    "no global seed",
+)
 SCRIPT_FAILED = (Reason.USER_ERROR, Reason.NO_PROGRESS)
 SHOWN = 20  # paths
 LISTED = 10_000  # differences, and ignored paths, in an answer
