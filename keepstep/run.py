@@ -72,7 +72,8 @@ class Run:
     def should_stop(self) -> bool:
         """True if the job is being stopped: leave the training loop. All ranks see it after the same step."""
         stop, stage = self._session.stop, self._session.stage
-        return not stage.epoch_ends.delays_stop() and stop.requested and not stage.window_steps and stop.is_due(stage.job_steps)
+        is_delayed = stage.epoch_ends.delays_stop() and not stop.seen  # a script that has seen it may leave only between epochs
+        return not is_delayed and stop.requested and not stage.window_steps and stop.is_due(stage.job_steps)
 
     @property
     def force_fp32(self) -> bool:

@@ -207,7 +207,7 @@ class TensorFlow:
             self._mismatch = StateError(f"restore: this fit ends before its first batch, so {name} cannot be restored. Raise its epochs")
             return
         if optimizer is not None and not _is_built(optimizer) and len(state) > len(_variables(part)):  # a GAN may never use it
-            strategy = part.distribute_strategy if self.is_unasked else self.strategy
+            strategy = getattr(part, "distribute_strategy", self.strategy)  # the script may have built it outside our scope
             with strategy.scope() if strategy is not None else tf.name_scope(""):
                 build = getattr(optimizer, "_create_all_weights", None) or optimizer.build  # the first is in tf_keras.optimizers.legacy
                 build(part.trainable_variables)

@@ -82,6 +82,17 @@ def test_a_script_that_asks_once_per_epoch_stops_after_its_validation(shm: Path)
     assert newest(shm) == 8  # it might have asked before its validation
 
 
+def test_a_stop_that_the_script_has_seen_lasts_to_the_end_of_the_epoch(shm: Path) -> None:
+    run, data, answers = plain_run(shm), Batches(6, 2), []
+    run.restore(data=data)
+    while data.epoch < 9 and not run.should_stop:
+        for _ in data:
+            run._session.stop.requested = run.steps >= 3
+            run.step()
+            answers.append(run.should_stop)
+    assert answers == [False] * 3 + [True] * 3
+
+
 def test_a_last_validation_does_not_cost_the_last_step(shm: Path) -> None:
     run, data, held_out = plain_run(shm, KEEPSTEP_SNAPSHOT_EVERY="4"), Batches(6, 2), Batches(4, 2)
     run.restore(data=data, held_out=held_out)

@@ -179,3 +179,13 @@ def test_without_its_patch_a_profile_is_refused_and_leaves_the_profiler_free(mon
 
 if __name__ == "__main__":
     sys.exit(pytest.main(["-c", "/dev/null", "-p", "no:cacheprovider", "--noconftest", "--tb=short", "--basetemp=tmp", __file__]))
+
+
+def test_a_model_that_was_built_outside_our_strategy_resumes(monkeypatch):
+    monkeypatch.setenv("KEEPSTEP_STAGE", "one")
+    for step in (0, 1):
+        run, model, data = start(keras, step)
+        run._session.framework.strategy = tf.distribute.MirroredStrategy(["/cpu:0"])
+        model.compile("adam", "mse")
+        model.fit(data.dataset(), verbose=0, callbacks=[KeepStep(run, data=data)])
+        assert int(model.optimizer.iterations.numpy()) == 2
