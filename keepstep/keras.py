@@ -167,9 +167,10 @@ class KeepStep(legacy_keras.Callback):
         self._warn_about_unsaved(source)
         stage = run._session.stage
         self._data = next((part for part in stage.parts.values() if isinstance(part, Batches) and source in (None, part)), None)
-        risk = self._input.find_risk() if self._input else _OWN_LOOP
-        if risk and source is None and self._data is None and run._session.environment.shm:
-            run._session.warn(EventReason.STATE_NOT_SAVED, risk, risk)
+        if source is None and self._data is None and run._session.environment.shm:
+            risk = self._input.find_risk() if self._input else _OWN_LOOP
+            if risk:
+                run._session.warn(EventReason.STATE_NOT_SAVED, risk, risk)
         if source is not None and not legacy_keras.is_layer(self.model):
             fetch_in_graph(self.model)
         past = _fits_of(run).finished
@@ -184,7 +185,7 @@ class KeepStep(legacy_keras.Callback):
         if saved is not None:
             self._load(saved)
         elif fresh and self._data is not None:
-            self._first_epoch = self._data.epoch
+            self._first_epoch = self._data.epoch or self._first_epoch
 
     def _load(self, saved: dict[str, Any]) -> None:
         """Take over this fit's part of the saved state. Release 0.2 saved no positions and no seed."""

@@ -11,16 +11,23 @@ import tensorflow as tf
 from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 
 from keepstep.data import Batches
+from keepstep.frameworks.tensorflow.dataset_graph import read_nodes
 from keepstep.patches.tensorflow import ARRAY_ORDER, STABLE_GRAPH
 from keepstep.snapshot.tree import StateError
 
 # With these, a step would not train the batch at the saved position.
 _REFUSED = {"RepeatDataset": ".repeat()", "CacheDataset": ".cache()", "ShuffleDataset": ".shuffle()"}
+_RANDOM = ("ShuffleDataset", "RandomDataset")  # the start of the names of classes and operations
+_OPAQUE = ("Parallel", "Interleave", "FlatMap")  # only the graph shows whether these keep their order
 _DEFAULT_SEED = 87654321  # what TensorFlow reports if the script has set none
 _SEEDS_ARRAYS = tuple(map(int, keras.__version__.split(".")[:2])) >= (3, 16)  # Keras then has a fixed seed of its own
 _UNSEEDED = (
     "This fit shuffles its data, but TensorFlow has no global seed. So a restart may repeat some samples of the epoch, and leave out "
     "others. Call keras.utils.set_random_seed before you create the data"
+)
+_UNORDERED = (
+    "This fit reads its data with deterministic=False. So a restart may repeat some samples of the epoch, and leave out others. "
+    "Set deterministic=True in the dataset's calls and options"
 )
 _UNKNOWN = (
     "KeepStep cannot save the order of this fit's data, which comes from {source}. If that order is random, a restart repeats some "
@@ -39,7 +46,7 @@ class FitInput:
         self._datasets = list(_walk(self._x))
         kinds = {path[-1] for _, path in self._datasets}
         self.is_arrays = any(tf.is_tensor(leaf) or hasattr(leaf, "ndim") for leaf in tf.nest.flatten(self._x))
-        self._shuffle = arguments.get("shuffle") if self.is_arrays else "ShuffleDataset" in kinds
+        self._shuffle = arguments.get("shuffle") if self.is_arrays else not kinds.isdisjoint(_RANDOM)
         self._is_seeded = tf.compat.v1.get_seed(1)[0] != _DEFAULT_SEED or (self.is_arrays and _SEEDS_ARRAYS and not is_legacy)
         self.has_cache = "CacheDataset" in kinds
         # An epoch depends on how much of the earlier ones was read.
@@ -67,7 +74,17 @@ class FitInput:
             return _UNKNOWN.format(source=f"a {type(self._x).__name__}")
         if any(path[-2:] == ("FlatMapDataset", "TensorDataset") for _, path in self._datasets):
             return _UNKNOWN.format(source="Dataset.from_generator")
-        return _UNSEEDED if self._shuffle and not self._is_seeded and not self.needs_seed else None
+        nodes = list(self._read_opaque_nodes())
+        is_unordered = any("deterministic" in node.attr and node.attr["deterministic"].s == b"false" for node in nodes)
+        if is_unordered or (self._datasets and self._datasets[0][0].options().deterministic is False):
+            return _UNORDERED
+        is_random = self._shuffle or any(node.op.startswith(_RANDOM) for node in nodes)
+        return _UNSEEDED if is_random and not self._is_seeded and not self.needs_seed else None
+
+    def _read_opaque_nodes(self) -> Iterator[Any]:
+        for dataset, (*later, kind) in self._datasets:
+            if kind.startswith(_OPAQUE) and not any(name.startswith(_OPAQUE) for name in later):  # a graph includes its inputs
+                yield from read_nodes(dataset, [source for source, path in _walk(dataset) if path[-1].startswith("Tensor")])
 
     def control_shuffle(self) -> ExitStack:
         """Make Keras shuffle arrays by ``set_seed`` if the script has no seed. A global one would give each epoch the same order."""

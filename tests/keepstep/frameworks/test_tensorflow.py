@@ -126,7 +126,7 @@ def test_state_in_one_process(launcher: Warm, tmp_path: Path) -> None:
     launcher.alone("keras_state.py", tmp_path, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
 
 
-RARE_INPUTS = ("each_input and tf_keras", "each_input and not tf_keras", "not each_input and not common")
+RARE_INPUTS = ("each_input and tf_keras", "each_input and not tf_keras", "initial_epoch", "not (each_input or initial_epoch or common)")
 
 
 @pytest.mark.parametrize("cases", ["common", *(pytest.param(cases, marks=pytest.mark.exhaustive) for cases in RARE_INPUTS)])

@@ -12,6 +12,7 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import notes
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.frameworks.exact_resume import newest_complete_step
+from tests.keepstep.local_runs import read_verifications
 from tests.keepstep.warm import Warm
 
 pytestmark = pytest.mark.slow
@@ -50,6 +51,14 @@ def test_the_second_fit_resumes_and_the_job_says_what_may_differ(train: Train, s
 @pytest.mark.parametrize("package", ["keras", pytest.param("tf_keras", marks=pytest.mark.exhaustive)])
 def test_an_undisturbed_fit_draws_the_same_random_numbers(train: Train, package: str) -> None:
     assert train(f"{package} random", KEEPSTEP_CALLBACKS="0") == train(f"{package} random")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("args", "verdict"), [("keras random", "exact"), ("tf_keras", "exact"), ("tf_keras random", "differs")])
+def test_a_repeated_step_differs_only_with_dropout_of_tf_keras(train: Train, shm: Path, args: str, verdict: str) -> None:
+    train(f"{args} kill:2")
+    train(args, step=newest_complete_step(shm, 1) - 1)
+    assert read_verifications(shm, 1)[0].startswith(verdict)
 
 
 def test_a_torn_backup_and_a_broken_patch_do_no_harm_and_a_stop_ends_the_script(train: Train, shm: Path) -> None:

@@ -13,7 +13,10 @@ import tensorflow as tf
 
 import keepstep.keras
 import keepstep.run
+from keepstep.data import Batches
+from keepstep.frameworks.tensorflow import dataset_graph
 from keepstep.frameworks.tensorflow.adapter import TensorFlow
+from keepstep.frameworks.tensorflow.keras_input import FitInput
 from keepstep.frameworks.tensorflow.legacy_keras import PACKAGES
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
@@ -33,7 +36,29 @@ def generate():
         yield from ((X[start : start + 2],) * 2 for start in range(0, 14, 2))
 
 
+def interleaved(inner=shuffled, **options):
+    return tf.data.Dataset.range(2).interleave(lambda _: inner().take(2), **options)
+
+
+def ordered():
+    return tf.data.Dataset.from_tensor_slices((X, X)).batch(4)
+
+
+class Rotating(keras.utils.PyDataset):
+    rows = X
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        return (self.rows[3 * index : 3 * index + 3],) * 2
+
+    def on_epoch_end(self):
+        self.rows = np.roll(self.rows, 1, axis=0)
+
+
 INPUTS = {
+    "mixed": lambda: {"x": tf.data.Dataset.sample_from_datasets([interleaved(num_parallel_calls=2), ordered()]).take(4)},
     "arrays": lambda: {"x": X, "y": X, "batch_size": 4},
     "dataset": lambda: {"x": shuffled().map(lambda x, y: (x + tf.random.uniform(()), y)).prefetch(2)},
     "unknown_length": lambda: {"x": shuffled().filter(lambda x, y: True), "validation_data": (X, X)},
@@ -152,6 +177,55 @@ def test_a_dataset_without_a_seed_warns_and_makes_no_more_updates():
     train("dataset", 0, 1, seed=None)
     assert "set_random_seed" in warnings()
     assert len(train("dataset", 1, seed=None)[0]) == 11
+
+
+@pytest.mark.parametrize("seed", [None, 1])
+def test_common_random_orders_warn(seed, monkeypatch):
+    def risk(dataset):
+        return FitInput({"x": dataset.prefetch(1)}, is_legacy=False).find_risk() or ""
+
+    tf.random.set_seed(seed)
+    for dataset in (tf.data.Dataset.sample_from_datasets([ordered(), ordered()]), interleaved()):
+        assert not risk(dataset) if seed else "set_random_seed" in risk(dataset)
+    for deterministic in (None, True, False):
+        options = tf.data.Options()
+        options.deterministic = deterministic is not False
+        parallel = {"num_parallel_calls": 2, "deterministic": deterministic}
+        mapped = ordered().cache().map(lambda x, y: tf.numpy_function(np.abs, [x], x.dtype), **parallel)
+        for dataset in (mapped, interleaved(ordered, **parallel), interleaved(ordered, num_parallel_calls=2).with_options(options)):
+            assert "deterministic=False" in risk(dataset) if deterministic is False else not risk(dataset)
+    monkeypatch.setattr(dataset_graph, "MAX_ARRAY_BYTES", X.nbytes)
+    assert not risk(mapped)  # large arrays are not copied
+
+
+@both
+def test_a_new_stage_keeps_its_initial_epoch_after_a_restart(package):
+    train("arrays", 0, 1, package)
+    train("arrays", 1, package=package)
+    model, data = package.Sequential([package.Input((14,)), package.layers.Dense(14)]), Batches((X, X), 7)
+    model.compile("sgd", "mse")
+    callback = keepstep.keras.KeepStep(keepstep.run._started, data=data)
+    assert model.fit(data.dataset(), initial_epoch=5, epochs=7, callbacks=[callback], verbose=0).epoch == [5, 6]
+
+
+@both
+def test_skipped_and_later_fits_keep_their_initial_epoch(package):
+    assert_exact("dataset", [6], package=package, is_automatic=True, fits=((2, 3), (5, 6), (8, 9)))
+
+
+def test_a_py_dataset_warns_and_makes_no_more_updates(monkeypatch):
+    monkeypatch.setitem(INPUTS, "rotating", lambda: {"x": Rotating()})
+    train("rotating", 0, 6)
+    assert "Rotating" in warnings()
+    assert [batch for batch, _, _ in train("rotating", 6)[0]] == [2, 3, 0, 1, 2, 3]
+    assert keepstep.run._started._session.stage.parts["model"].optimizer.iterations.numpy() == 12
+
+
+def test_data_that_positions_itself_differs(monkeypatch):
+    monkeypatch.setitem(INPUTS, "skipping", lambda: {"x": ordered().repeat().skip(step), "steps_per_epoch": 4})
+    for step in (0, 5):
+        train("skipping", step, 6)
+    assert json.loads(Path("verification-0.json").read_text())["verification"] == "differs"
 
 
 def test_a_slow_replay_gives_up_and_makes_no_more_updates(monkeypatch):
