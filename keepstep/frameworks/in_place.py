@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import weakref
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
@@ -18,6 +18,7 @@ from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.frameworks.arrays import inner_tensors, is_a, span
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.saved_arrays import Reads, SavedArray, with_arrays
+from keepstep.snapshot.sequences import is_named
 from keepstep.snapshot.tree import MAX_DEPTH, SCALARS, is_torch
 
 Path = tuple[Any, ...]
@@ -25,11 +26,11 @@ PER_ATTRIBUTE = 10_000  # values that we look at; an attribute may hold a datase
 
 
 def leaves(tree: Any, path: Path = (), above: tuple[int, ...] = ()) -> Iterator[tuple[Path, Any]]:
-    """Yield what the dicts, lists and tuples of a tree hold, with its path. May leave out scalars."""
-    if not (isinstance(tree, dict | list) or type(tree) is tuple) or len(path) > MAX_DEPTH or id(tree) in above:
+    """Yield what the dicts, lists, deques and tuples of a tree hold, with its path. May leave out scalars."""
+    if not (isinstance(tree, dict | list | deque) or type(tree) is tuple or is_named(tree)) or len(path) > MAX_DEPTH or id(tree) in above:
         yield path, tree
     elif not SCALARS.issuperset(map(type, tree.values() if isinstance(tree, dict) else tree)):
-        for key, item in list(tree.items()) if isinstance(tree, dict) else enumerate(tree):  # a loader's thread may change it
+        for key, item in list(tree.items()) if isinstance(tree, dict) else enumerate(list(tree)):  # a loader's thread may change it
             yield from leaves(item, (*path, key), (*above, id(tree)))
 
 
@@ -152,7 +153,8 @@ def _chosen(original: Any, value: Any, is_replaced: bool, knows_devices: bool) -
 
 def is_tree(part: Any) -> bool:
     """Whether the part is a plain container or an array, and so its own state."""
-    return (isinstance(part, dict | list | tuple) or is_torch(part) or is_a(part, "numpy.ndarray")) and not hasattr(part, "state_dict")
+    is_container = isinstance(part, dict | list | tuple | deque)
+    return (is_container or is_torch(part) or is_a(part, "numpy.ndarray")) and not hasattr(part, "state_dict")
 
 
 def _contents(part: Any) -> Any:
@@ -186,7 +188,7 @@ def _arrays(part: Any) -> Iterator[tuple[Path, Any]]:
 
 def _attribute_leaves(fields: Mapping[str, Any]) -> Iterator[tuple[Path, Any]]:
     for key, value in list(fields.items()):
-        if not (isinstance(value, dict | list | tuple) and len(value) > PER_ATTRIBUTE):
+        if not (isinstance(value, dict | list | tuple | deque) and len(value) > PER_ATTRIBUTE):
             yield from islice(leaves(value, (key,)), PER_ATTRIBUTE)
 
 
@@ -222,7 +224,7 @@ def leaf_at(tree: Any, path: Path) -> Any:
         if isinstance(tree, dict):
             tree = tree.get(key)
         else:
-            tree = tree[key] if isinstance(tree, list | tuple) and type(key) is int and key < len(tree) else None
+            tree = tree[key] if isinstance(tree, list | tuple | deque) and type(key) is int and key < len(tree) else None
     return tree
 
 
@@ -233,6 +235,6 @@ def _with(tree: Any, path: Path, value: Any) -> Any:
     key = path[0]
     if (item := _with(tree[key], path[1:], value)) is not tree[key]:
         if isinstance(tree, tuple):
-            return (*tree[:key], item, *tree[key + 1 :])
+            return tuple.__new__(type(tree), (*tree[:key], item, *tree[key + 1 :]))
         tree[key] = item
     return tree

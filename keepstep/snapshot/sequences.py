@@ -20,7 +20,7 @@ NAMED = "keepstep:namedtuple"  # ``{NAMED: [module, class, *fields], "values": a
 # Each of these stands for a list.
 STACKED = "keepstep:stacked"  # ``{STACKED: an array with one row for each entry}``
 NUMBERS = "keepstep:numbers"  # the same for numbers of Python
-COLUMNS = "keepstep:columns"  # ``{COLUMNS: a container like each entry, with a list in each field}``
+COLUMNS = "keepstep:columns"  # ``{COLUMNS: a container like each entry, with a list in each field, "padding": a list of that length}``
 GROUPS = "keepstep:groups"  # ``{GROUPS: one list for each form, "order": the group of each entry}``
 
 LONG_LIST = 1024  # entries
@@ -45,7 +45,7 @@ def pack_sequences(tree: Any, convert: Convert = unchanged, depth: int = 0) -> A
         raise StateError(_TOO_DEEP)
     if kind is deque:
         return {DEQUE: pack_sequences(_to_columns(list(tree)), convert, depth + 1), "maxlen": tree.maxlen}
-    if _is_named(tree):
+    if is_named(tree):
         return {NAMED: [kind.__module__, kind.__name__, *kind._fields], "values": pack_sequences(list(tree), convert, depth + 1)}
     if kind is list and len(tree) > LONG_LIST and (not is_array(tree[0], type(tree[0])) or _is_small(tree[0])):
         tree = _to_columns(tree)
@@ -76,7 +76,8 @@ def _to_columns(entries: list[Any], depth: int = 0) -> Any:
         return {STACKED: np.array(entries, first.dtype)}
     if _is_container(first) and 0 < len(first) <= MOST_FIELDS:
         keys = first if isinstance(first, dict) else range(len(first))
-        return {COLUMNS: _rebuild(first, [_to_columns(list(map(itemgetter(key), entries)), depth + 1) for key in keys])}
+        columns = [_to_columns(list(map(itemgetter(key), entries)), depth + 1) for key in keys]
+        return {COLUMNS: _rebuild(first, columns), "padding": {NUMBERS: np.zeros(len(entries), bool)}}
     return entries
 
 
@@ -138,14 +139,15 @@ def _unpack_node(node: dict[Any, Any], convert: Convert) -> Any:
         return tuple.__new__(_find_named(*_require_list(node[NAMED])), _require_list(node["values"]))
     if COLUMNS in node:
         columns = map(_require_list, _values_of(node[COLUMNS]))
-        return [_rebuild(node[COLUMNS], row) for row in zip(*columns, strict=True)]
+        padding = _require_list(node["padding"])  # each container costs a saved byte, or forged nesting would multiply them
+        return [_rebuild(node[COLUMNS], row[1:]) for row in zip(padding, *columns, strict=True)]
     if GROUPS in node:
         groups = [iter(_require_list(group)) for group in _require_list(node[GROUPS])]
         return [next(groups[number]) for number in _require_list(node["order"])]
     if (array := node.get(STACKED, node.get(NUMBERS))) is None:
         return convert(node)
-    if not array.nbytes:
-        raise ValueError("an empty column")
+    if not is_array(array, type(array)) or not array.nbytes or (NUMBERS in node and array.ndim != 1):
+        raise ValueError("a column has the wrong type or shape")
     if NUMBERS in node:
         return array.tolist()
     return [row.clone() if is_torch(row) else row.copy() for row in array]  # a view would keep all rows in memory
@@ -175,12 +177,12 @@ def _subclasses(kind: type) -> Iterator[type]:
         yield from _subclasses(subclass)
 
 
-def _is_named(value: Any) -> bool:
+def is_named(value: Any) -> bool:
     return isinstance(value, tuple) and hasattr(value, "_fields")
 
 
 def _is_container(value: Any) -> bool:
-    return type(value) in (list, tuple, *MAPPINGS.values()) or _is_named(value)
+    return type(value) in (list, tuple, *MAPPINGS.values()) or is_named(value)
 
 
 def _values_of(container: Any) -> Any:

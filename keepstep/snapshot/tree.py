@@ -120,7 +120,7 @@ def fill(skeleton: Any, scalars: Sequence[Any]) -> Any:
 def unflatten(skeleton: Any, leaves: Sequence[Any]) -> Any:
     """Rebuild the tree from ``leaves`` in the order of ``flatten``. Raises StateError if the skeleton is invalid."""
     try:
-        return _decode(skeleton, leaves)
+        return _decode(skeleton, dict(enumerate(leaves)))
     except (KeyError, IndexError, TypeError, ValueError, OverflowError, RecursionError) as error:
         raise StateError(f"the description of the saved state is invalid: {type(error).__name__}: {error}") from error
 
@@ -212,14 +212,14 @@ def _encode(value: Any, path: str, leaves: list[tuple[str, Any]], depth: int, sc
     )
 
 
-def _decode(node: Any, leaves: Sequence[Any]) -> Any:
+def _decode(node: Any, leaves: dict[int, Any]) -> Any:
     if isinstance(node, list):
         return [_decode(item, leaves) for item in node]
     if not isinstance(node, dict):
         return node
     ((tag, body),) = node.items()
     if tag == "a":
-        return leaves[body]
+        return leaves.pop(body)  # only once, because a restore may copy each reference
     if tag == "b":
         return b64decode(body, validate=True)
     if tag == "f":

@@ -31,9 +31,9 @@ from keepstep.protocol.rank_config import RankConfig
 from keepstep.reasons import EventReason
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.saved_arrays import loaded
-from keepstep.snapshot.sequences import DEQUE, pack_sequences, unpack_sequences
-from keepstep.snapshot.tree import MAPPINGS, StateError, are_scalars
-from keepstep.verification.selection import MAJOR_ARRAYS, Leaves, Selection, choose_arrays
+from keepstep.snapshot.sequences import DEQUE, LONG_LIST, pack_sequences, unpack_sequences
+from keepstep.snapshot.tree import MAPPINGS, StateError, are_scalars, flatten
+from keepstep.verification.selection import MAJOR_ARRAYS, Leaves, Selection, choose_arrays, select_from_state
 from keepstep.verification.sketch import Kind
 
 STALE = (
@@ -65,6 +65,7 @@ class Jax(Plain):
         self._resumed = False
         self._lengths: dict[str, int] = {}  # of the parts that are lists, as the script has built them
         self._growing: set[str] = set()  # parts that are saved whole
+        self._by_leaves: set[str] = set()  # except for these; see ``_needs_leaves``
 
     @classmethod
     def join(cls, environment: RankConfig) -> Jax:
@@ -83,13 +84,19 @@ class Jax(Plain):
             jax_group.connect_devices()
             self._initial = {name: _references(part) for name, part in parts.items()}
 
+    def _grows(self, name: str, part: Any) -> bool:
+        if type(part) is list and len(part) != self._lengths.get(name, len(part)):
+            self._growing.add(name)
+        return name in self._growing
+
     def _pytrees(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Return the parts that are saved by their leaves. A part that grows would not fit the script's new one."""
-        self._growing |= {name for name, length in self._lengths.items() if type(parts.get(name)) is list and len(parts[name]) != length}
-        return {name: part for name, part in parts.items() if name not in self._growing and _is_pytree(part)}
+        whole = {name for name, part in parts.items() if self._grows(name, part)} - self._by_leaves
+        return {name: part for name, part in parts.items() if name not in whole and _is_pytree(part)}
 
     def wait_for_step(self, parts: dict[str, Any], passed: Collection[str]) -> tuple[EventReason, str] | None:
-        self._finished = [(part, _references(part)) for part in self._pytrees(parts).values()]
+        watched = [part for name, part in parts.items() if not (self._grows(name, part) and _has_long_list(part))]
+        self._finished = [(part, _references(part)) for part in watched]
         for _, references in self._finished:
             for reference in references:
                 if (array := reference()) is not None and not array.is_deleted():
@@ -133,6 +140,10 @@ class Jax(Plain):
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
         trees = {name: _leaves(part) for name, part in self._pytrees(parts).items()}
         shared, own = super().capture({name: part for name, part in parts.items() if name not in trees})
+        for name, state in own.parts.items():
+            if _is_pytree(parts[name]) and _needs_leaves(parts[name], state):
+                self._by_leaves.add(name)
+                trees[name] = _leaves(parts[name])
         for name, leaves in trees.items():
             shared[name], own.parts[name] = {}, {}
             for path, leaf in leaves.items():
@@ -157,7 +168,7 @@ class Jax(Plain):
         return {name: {path: getattr(leaf, "shape", ()) for path, leaf in leaves.items()} for name, leaves in trees.items()}
 
     def choose_samples(self, name: str, part: Any) -> Selection | None:
-        if not _is_pytree(part):
+        if self._grows(name, part) or not _is_pytree(part):
             return None
         found = jax.tree.leaves_with_path(_pure(part))
         arrays = {index: leaf for index, (_, leaf) in enumerate(found) if is_array(leaf)}
@@ -166,6 +177,8 @@ class Jax(Plain):
         count = len(found)
 
         def select(tree: Any) -> Leaves:
+            if self._grows(name, tree):
+                return select_from_state(tree)
             leaves = jax.tree.leaves(_pure(tree))
             return [(paths[index], kind, leaves[index]) for index, kind in chosen.items()] if len(leaves) == count else []
 
@@ -219,6 +232,21 @@ def _is_pytree(part: Any) -> bool:
     if hasattr(part, "state_dict") or is_generator(part):
         return False
     return type(part) not in (list, deque, *MAPPINGS.values()) or _holds_arrays(part)
+
+
+def _needs_leaves(part: Any, whole_state: Any) -> bool:
+    """Whether a growing part now holds a class that only JAX can take apart, or arrays that need the script's mesh."""
+    try:
+        flatten(whole_state, scalars=[])
+    except StateError:
+        return True
+    return jax.device_count() > 1 and any(array.ndim and array.sharding.num_devices > 1 for array in _arrays(part))
+
+
+def _has_long_list(node: Any) -> bool:
+    if isinstance(node, dict):
+        return any(map(_has_long_list, node.values()))
+    return type(node) is list and len(node) > LONG_LIST
 
 
 def _holds_arrays(node: Any) -> bool:

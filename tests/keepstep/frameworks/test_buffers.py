@@ -14,7 +14,7 @@ import keepstep
 from keepstep.protocol.notes import notes
 from keepstep.snapshot.elastic import same
 from keepstep.snapshot.sequences import COLUMNS, DEQUE, NAMED, NUMBERS, STACKED, pack_sequences, unpack_sequences
-from keepstep.snapshot.tree import StateError, flatten
+from keepstep.snapshot.tree import StateError, flatten, unflatten
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import plain_run, resumed_run, store_checkpoint
 
@@ -75,7 +75,7 @@ def test_odd_entries_keep_their_types(entries: list[Any]) -> None:
 
 @pytest.mark.parametrize("kind", [deque, list])
 def test_many_entries_need_few_arrays(kind: Any) -> None:
-    assert len(flatten(pack_sequences(kind(map(move, range(1100)))))[1]) < 12
+    assert len(flatten(pack_sequences(kind(map(move, range(1100)))))[1]) < 15
 
 
 def test_a_named_tuple_without_its_class_keeps_its_fields() -> None:
@@ -86,3 +86,48 @@ def test_a_named_tuple_without_its_class_keeps_its_fields() -> None:
 def test_a_forged_length_is_refused(key: str) -> None:
     with pytest.raises(StateError, match="invalid"):
         unpack_sequences({key: np.empty((1 << 40, 0)), "maxlen": None})
+
+
+@pytest.mark.parametrize(
+    ("skeleton", "shape"),
+    [
+        ([{"d": [[STACKED, {"a": 0}]]}] * 2, (9,)),
+        ([{"a": 0}, {"a": -1}], (9,)),
+        ({"d": [[NUMBERS, {"a": 0}]]}, (9, 1, 1)),
+        ({"d": [[COLUMNS, [{"d": [[NUMBERS, {"a": 0}]]}]], ["padding", [0]]]}, (9,)),
+    ],
+)
+def test_a_saved_byte_cannot_become_many_objects(skeleton: Any, shape: tuple[int, ...]) -> None:
+    with pytest.raises(StateError, match="invalid"):
+        unpack_sequences(unflatten(skeleton, [np.zeros(shape, bool)]))
+
+
+def descend(run: Any, hold: Any, last: int) -> list[Any]:
+    weight, visits = torch.ones(2, requires_grad=True), np.zeros(2)
+    state, optimizer = hold(weight, visits), torch.optim.SGD([weight], lr=0.1, momentum=0.5)
+    frames = deque([blank := np.zeros(1)] * 3, 3)
+    run.restore(state=state, optimizer=optimizer, frames=frames)
+    while run.steps < last:
+        weight.grad = weight.detach().clone()
+        optimizer.step()
+        visits += 1
+        frames.append(frames[-1] + 1)
+        run.step()
+    return [weight, visits, state, frames, blank]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [torch_run, lambda shm, step: resumed_run(shm, step) if step else plain_run(shm)])
+@pytest.mark.parametrize(
+    "hold",
+    [
+        lambda *arrays: {"held": Move(*arrays, None)},
+        lambda *arrays: Move(*arrays, None),
+        lambda *arrays: {"held": deque(arrays)},
+        lambda *arrays: deque([Move(*arrays, None)]),
+        lambda *arrays: [*arrays, *(torch.ones(2) for _ in range(1100))],
+    ],
+)
+def test_the_scripts_own_arrays_get_the_saved_values(shm: Path, start: Any, hold: Any) -> None:
+    descend(start(shm, 0), hold, 2)
+    assert same(descend(start(shm, 2), hold, 3), descend(plain_run(None), hold, 3))

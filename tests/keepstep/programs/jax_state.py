@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from flax.core import FrozenDict
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from keepstep.frameworks.jax.adapter import Jax
@@ -99,6 +100,34 @@ def test_buffers_may_grow():
     shared, own = unflatten((flat := flatten((shared, own.tree())))[0], [leaf for _, leaf in flat[1]])
     found = Jax().apply(build(), shared, OwnState.from_tree(own))
     assert repr(jax.tree.leaves(found)) == repr(jax.tree.leaves(parts))
+
+
+@pytest.mark.parametrize("value", [FrozenDict(w=jnp.ones(2)), placed(SQUARE, REVERSED), placed(SQUARE, REVERSED, "a")])
+def test_a_part_that_gains_a_class_or_a_mesh_is_saved_by_its_leaves(value):
+    adapter, parts = Jax(), {"best": {"state": value}, "all": [value]}
+    adapter.begin({"best": {"state": None}, "all": []})
+    (shared, own), (expected, expected_own) = adapter.capture(parts), Jax().capture(parts)
+    assert flatten((shared, own.parts))[0] == flatten((expected, expected_own.parts))[0]
+    assert adapter.structure(parts) == Jax().structure(parts)
+
+
+def test_it_notices_the_donation_of_a_late_array():
+    adapter, array = Jax(), jnp.ones(2)
+    adapter.begin({"state": {"params": None}})
+    adapter.wait_for_step({"state": {"params": array}}, ["state"])
+    array.delete()
+    assert adapter.changed_since_step()
+
+
+def test_a_step_does_not_walk_a_long_growing_list():
+    adapter, history = Jax(), [np.ones(2)]
+    adapter.begin({"history": history})
+    adapter.wait_for_step({"history": history}, ())
+    select = adapter.choose_samples("history", history)
+    history += [{1: 0, "JAX cannot sort these keys": 0}, *history * 2000]
+    adapter.wait_for_step({"history": history}, ())
+    assert select(history)
+    assert adapter.choose_samples("history", history) is None
 
 
 def test_it_notices_a_forgotten_state_and_a_step_that_has_begun():
