@@ -73,6 +73,7 @@ class Run:
         """True if the job is being stopped: leave the training loop. All ranks see it after the same step."""
         stop, stage = self._session.stop, self._session.stage
         is_delayed = stage.epoch_ends.delays_stop() and not stop.seen  # a script that has seen it may leave only between epochs
+        is_delayed = is_delayed or (self._session.snapshots.is_repeating and not stop.seen)
         return not is_delayed and stop.requested and not stage.window_steps and stop.is_due(stage.job_steps)
 
     @property
@@ -128,7 +129,7 @@ class Run:
         if is_first:
             session.release_staged()
         snapshots.agree_on_interval()
-        if session.stop.requested:
+        if session.stop.requested and not snapshots.is_repeating:
             session.agreement.agree_on_stop(stage.job_steps, self._step_seconds + snapshots.interval.backlog_s)
         if reporter.board:
             snapshots.verifier.step_finished(values, self._step_seconds)

@@ -58,7 +58,7 @@ class SketchHeader:
     generation: int  # that took this snapshot
     world_size: int
     step_seconds: float
-    last_verification: Verification | None  # this rank's newest verdict for this job and stage, apart from UNVERIFIED
+    last_verification: Verification | None  # this rank's newest comparison in this job and stage; UNVERIFIED replaces no other
 
 
 @dataclass(frozen=True)

@@ -29,7 +29,7 @@ from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.slot_rule import is_behind
 from keepstep.snapshot.slots import SLOTS
 from keepstep.snapshot.steady import Owned
-from keepstep.snapshot.tree import StateError, flatten
+from keepstep.snapshot.tree import StateError, StateUnavailable, flatten
 from keepstep.snapshot.writer import SnapshotWriter
 from keepstep.stages.sequence import Stages
 from keepstep.stages.stage import Stage
@@ -37,6 +37,7 @@ from keepstep.verification.verifier import Verifier
 
 PIN_LEAD = 2  # steps before a checkpoint at which we begin to create its slot
 INTERVAL = "interval"  # name of the attached state
+NO_SLOT = "Step {step} is not saved, because all snapshot slots are in use. The newest snapshot has step {newest}. Enlarge shared memory"
 
 
 @contextlib.contextmanager
@@ -52,6 +53,10 @@ def _without_gc() -> Iterator[None]:
 
 
 NO_ROOM = ProtectionReport(ProtectionLevel.NONE, "No snapshot fits into the node's shared memory", "Enlarge shared memory")
+
+
+class RepeatUnfinished(StateUnavailable):
+    """No trainer may go on after it. Like any error of the script in a repeated step, it costs no restart budget."""
 
 
 class Snapshots:
@@ -79,12 +84,19 @@ class Snapshots:
         self._reached_step = 0  # of the newest state from before the restart; steps up to it are repeated on purpose
         self._may_be_held = False  # the agent pins that state until all ranks have given their verdict
 
+    @property
+    def is_repeating(self) -> bool:
+        """Whether some steps were repeated on purpose, but not all. A stop would leave the script's own files at an older step."""
+        return self._stage.stepped and self._stage.job_steps < self._reached_step
+
     def open_writer(self, is_resumed: bool) -> None:
         environment, restore, step = self._environment, self._environment.restore, self._stage.job_steps
         assert environment.shm is not None
         if is_resumed and restore and restore.step == step:
             step = self._reached_step = restore.newest_step or step
             self._may_be_held = True
+        elif restore and step < (restore.newest_step or 0):  # a new writer would discard that step, from which the ranks now restart
+            raise RepeatUnfinished(f"the script began another stage before it had repeated step {restore.newest_step}")
         self.writer = SnapshotWriter(environment.shm, environment.place, step, environment.neighbor)
 
     def resume(self, own: OwnState) -> None:
@@ -168,10 +180,17 @@ class Snapshots:
         """Take a snapshot after the last step before a pause or the end. Without room, only warn: an error would save nothing.
 
         ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step."""
+        writer, step = self.writer, self._stage.job_steps
+        assert writer is not None
+        self.land()
+        if self._reporter.current_phase is RankPhase.SAVE:  # elsewhere, a long wait would count as a hang
+            writer.await_slot(self._reached_step)
         try:
             self._take(pin, is_regular, is_last=True)
         except NoRoomForSnapshots as error:
             self._give_up(error)
+        if writer.limit and writer.newest < step:
+            self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, f"last {step}", NO_SLOT.format(step=step, newest=writer.newest))
 
     def _give_up(self, error: NoRoomForSnapshots) -> None:
         assert self.writer is not None

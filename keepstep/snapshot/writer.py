@@ -38,6 +38,7 @@ from keepstep.snapshot.third_slot import ThirdSlot
 ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
 ROUND_POLL_S = 0.002
 UNPIN_WAIT_S = 3.0  # for the coordinator to collect the verdicts on a resume
+HELD_WAIT_S = 120.0  # for the checkpoint of a held step, if the last snapshot needs its slot
 
 
 @dataclass(frozen=True)
@@ -207,9 +208,14 @@ class SnapshotWriter:
         if newest is not None and not self._pinned():
             newest.pin()
 
-    def await_unpin(self, step: int) -> None:
-        """Wait at most UNPIN_WAIT_S while ``step`` is the only pinned one."""
-        deadline = time.monotonic() + UNPIN_WAIT_S
+    def await_slot(self, held_step: int) -> None:
+        """Wait for the slot of ``held_step`` if no other one is free."""
+        if 0 < self.limit < SLOTS and self._choose(pin=True) is None:
+            self.await_unpin(held_step, HELD_WAIT_S)
+
+    def await_unpin(self, step: int, limit_s: float = UNPIN_WAIT_S) -> None:
+        """Wait while ``step`` is the only pinned one."""
+        deadline = time.monotonic() + limit_s
         while self._newest() and time.monotonic() < deadline:
             if [slot.header.step for slot in self._slots if slot.header.complete and slot.header.pinned] != [step]:
                 return

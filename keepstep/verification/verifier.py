@@ -221,7 +221,7 @@ class Verifier:
             verification, detail, _ = compare_step(before, unpack_sample(rest)[0], repeated.wait(), updates)
         except (ValueError, TypeError, LookupError):
             verification, detail = Verification.UNVERIFIED, "has a sketch that cannot be read"
-        if verification is not Verification.UNVERIFIED:
+        if verification is not Verification.UNVERIFIED or self._last is None:
             self._last = verification
             with self._lock:
                 self._write(replace(sketch, header=replace(sketch.header, last_verification=verification)), ())

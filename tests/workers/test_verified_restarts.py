@@ -259,3 +259,31 @@ run.step(head=head + 1)
         assert job.saved_weights()[4] == 6
 
     play(story, script=SCRIPT + second, env={"STEPS": "3"})
+
+
+EXPORT = """
+while not int(open("until").read() or 0) > 3:
+    time.sleep(0.01)
+{stage}
+open("exported", "w").write(str(weights[0]))
+"""
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    ("stops", "stage"),
+    [(False, ""), (True, ""), (True, "run.step(head=run.restore(head=np.zeros(3)).head + 1)")],
+    ids=["the last step differs", "a stop file", "a stop file and another stage"],
+)
+def test_a_script_that_ends_in_the_repeat_exports_the_newest_state(play: Play, tmp_path: Path, stops: bool, stage: str) -> None:
+    async def story(job: Job) -> None:
+        if stops:
+            (tmp_path / "work" / "stop").touch()
+        assert await job.kill() == 2
+        job.allow(4)
+        await job.until(lambda: job.group.stage is Stage.ENDED)
+        assert (tmp_path / "work" / "exported").read_text() == "6.0"
+        assert (job.group.reason, len(job.group.failures)) == ("Completed", 1)
+
+    script = SCRIPT.replace("while run.steps <", 'while not os.path.exists("stop") and run.steps <')
+    play(story, script=script + EXPORT.format(stage=stage), env={"FORGETS": "1", "STEPS": "3"})

@@ -35,7 +35,7 @@ from workers.policy.checkpoint_actions import (
 from workers.policy.checkpoint_retention import to_prune
 from workers.policy.checkpoint_schedule import common_pin, pause, step_to_ask
 from workers.policy.group import KEPT_RECORDS, Group, Observation, Stage
-from workers.policy.repeating import is_only_held
+from workers.policy.repeating import has_hold_cost_checkpoint, is_only_held
 
 COMMITS_IN = frozenset({Stage.TRAINING, Stage.FINISHING, Stage.ENDING, Stage.SAVING})
 LAST_TRIES = 3  # for the final checkpoint, because the write itself may be what kills an agent
@@ -79,7 +79,8 @@ def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Acti
     if stale:
         return _missed(group, now, min(stale)), _unpin(stale)
     ranks = [r for s in statuses for r in s.ranks if not r.serves]
-    makes_up = group.checkpointing.missed and not any(s.pinned for s in statuses)  # a rank pins only one step at a time
+    is_missed = group.checkpointing.missed or has_hold_cost_checkpoint(group)
+    makes_up = is_missed and not any(s.pinned for s in statuses)  # a rank pins only one step at a time
     wanted = None if waits else step_to_ask(group, ranks, group.checkpointing.asked, now, makes_up)
     if wanted is None:
         return group, ()
@@ -153,6 +154,7 @@ def _take_saved(group: Group, result: Saved, now: float) -> Follow:
     group = _note(group, failures=0, retry_at=0.0, missed=False)
     if any(c.url == record.url for c in group.checkpoints):
         return group, ()
+    group = group.with_verification(differing_step=group.step_to_keep)  # forget a saved one before its record drops out
     group = replace(group, checkpoints=(*group.checkpoints, record)[-KEPT_RECORDS:])
     size = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
     size += f". Of these, {record.frozen_bytes / 2**20:.1f} MiB are frozen and stored once per job" if record.frozen_bytes else ""

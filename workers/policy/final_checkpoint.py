@@ -51,7 +51,7 @@ def _save_base(group: Group, seen: Observation) -> tuple[Action, ...] | None:
         return None
     headers = [header for agent in seen.agents if agent.status for header in agent.status.sketches]
     complete = {step for step in {header.base_step for header in headers} if is_in_all_slots(group, seen, step)}
-    step = repeat_base(newest.step, [header for header in headers if header.base_step in complete])
+    step = repeat_base(group, newest.step, [header for header in headers if header.base_step in complete])
     return None if step is None else (SaveCheckpoint(group.generation, step, is_base=True),)
 
 

@@ -19,6 +19,7 @@ from workers.policy.counted_steps import follow_reporting, remember_counted
 from workers.policy.ending import closing, end, end_idle, ended, finish, lose_group, saving
 from workers.policy.failing import (
     LAUNCH_S,
+    abandon_repeat,
     disturbance,
     fail,
     launch_timeout,
@@ -52,7 +53,7 @@ from workers.policy.lost_nodes import breaks
 from workers.policy.outputs import await_outputs
 from workers.policy.own_checkpoints import blame_checkpoint
 from workers.policy.protection import judge_protection, remember_protection
-from workers.policy.repeating import release_held
+from workers.policy.repeating import find_wrong_ending, release_held, warn_if_interrupted
 from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
 from workers.policy.restoring import locate, stage
 from workers.policy.serving import needed, restart_after, tend_restarts
@@ -77,7 +78,7 @@ def decide_group(group: Group, seen: Observation, now: float) -> Decision:
     turn = judge_resume(turn, seen, now)
     while isinstance(turn, Group):
         turn = _take_turn(turn, seen, now)
-    group, restarts = tend_restarts(turn.group, now)
+    group, restarts = tend_restarts(warn_if_interrupted(group, turn.group, now), now)
     group = complete_incidents(judge_resume(group, seen, now, is_over=group.stage is Stage.ENDED))
     group, actions = tend(group, seen, now)
     actions = (*turn.actions, *restarts, *tasks, *actions, *release_held(group, seen), *map(Release, group.roster.retired))
@@ -252,6 +253,8 @@ def _cause_known_at(seen: Observation, failed_at: float) -> float:
 
 def _all_exited(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Turn:
     """All ranks exited with code 0. Check the conditions in ``success``, and store the outputs."""
+    if problem := find_wrong_ending(group):
+        return abandon_repeat(group, now, problem)
     spec = group.spec
     looked = [a.status.missing_files for a in seen.agents if a.status and a.status.missing_files is not None]
     missing = tuple(f for f in spec.success.files if all(f in names for names in looked))

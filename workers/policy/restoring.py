@@ -19,7 +19,7 @@ from workers.policy.fetching import state_is_ready
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, all_stopped, holders
 from workers.policy.incidents import lost_text, put, resumed
 from workers.policy.locating import NONFINITE, newest_generation, report_gone, skip_damaged, skip_nonfinite, without_storage
-from workers.policy.repeating import plan_repeat
+from workers.policy.repeating import is_doubtful_repeat, plan_repeat
 from workers.policy.verdict import Verdict
 from workers.policy.verification import begin_resume, complete_incidents, judge_resume
 
@@ -38,7 +38,7 @@ def locate(group: Group, seen: Observation, now: float) -> Turn:
     newest = without_storage(group, seen)
     if group.roll_back is not None and (newest.step if newest is not None else group.checkpoint_step or 0) >= group.roll_back - 1:
         return _roll_back(group, seen, now, group.roll_back)
-    if newest is not None and newest.step >= (group.checkpoint_step or 0):
+    if newest is not None and newest.step >= (group.checkpoint_step or 0) and not is_doubtful_repeat(group, newest.step):
         return _launch_from(group, seen, now, newest)
     if seen.refused is not None:
         return close_group(group, now, Outcome.FAILED, Reason.STORAGE_REFUSED, seen.refused)
@@ -58,7 +58,7 @@ def _from_storage(group: Group, seen: Observation, now: float, catalog: tuple[Ch
     barred = group.barred
     left = [c for c in catalog if c.url not in barred]
     sound = [c for c in left if c.problem is None or c.problem.why is not Unfit.DAMAGED]
-    if newest is not None and not any(c.step > newest.step for c in sound):
+    if newest is not None and not any(c.step > newest.step or (c.step == newest.step and is_doubtful_repeat(group, c.step)) for c in sound):
         return _launch_from(group, seen, now, newest)
     for c in left[: left.index(sound[0])] if sound else ():
         group = skip_damaged(group, now, c)

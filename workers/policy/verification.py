@@ -18,18 +18,26 @@ REMEDY = "Pass the missing state to run.restore. If the script is random by itse
 _BEST_FIRST = (Verification.EXACT, Verification.CLOSE, Verification.UNVERIFIED, Verification.DIFFERS)
 
 
-def is_proven(headers: Collection[SketchHeader]) -> bool:
+def is_proven(group: Group, headers: Collection[SketchHeader]) -> bool:
     """Return whether a resume of this job and stage has passed, according to the newest sketches."""
+    if last_clear_verdict(group) is Verification.DIFFERS:  # the sketches that say so may be lost with their node
+        return False
     newest = max(((header.generation, header.step) for header in headers), default=None)
     verdicts = {header.last_verification for header in headers if (header.generation, header.step) == newest}
-    return Verification.DIFFERS not in verdicts and any(verdict and verdict.has_passed for verdict in verdicts)
+    return any(verdicts) and all(verdict.has_passed for verdict in verdicts if verdict)
 
 
-def repeat_base(newest_step: int, headers: Collection[SketchHeader]) -> int | None:
+def last_clear_verdict(group: Group) -> Verification | None:
+    """Return this attempt's newest verdict, apart from UNVERIFIED."""
+    verdicts = (resume.verification for resume in reversed(group.verification.resumes))
+    return next((verdict for verdict in verdicts if verdict not in (None, Verification.UNVERIFIED)), None)
+
+
+def repeat_base(group: Group, newest_step: int, headers: Collection[SketchHeader]) -> int | None:
     """Return the older step to resume from on purpose, or None to resume from ``newest_step``.
 
     ``headers``: the sketches, of any ranks, of the states that can be restored."""
-    if is_proven(headers) or any(header.base_step == newest_step for header in headers):
+    if is_proven(group, headers) or any(header.base_step == newest_step for header in headers):
         return None
     return max((header.base_step for header in headers if _is_worth_repeating(header, newest_step)), default=None)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -10,8 +11,9 @@ import numpy as np
 import pytest
 
 from keepstep.protocol.verification import read_sketches
+from keepstep.snapshot.slots import headers, pin, unpin
 from keepstep.verification.selection import select_from_state
-from tests.keepstep.local_runs import assert_verified, plain_run, read_verifications
+from tests.keepstep.local_runs import assert_verified, note_texts, plain_run, read_verifications
 
 
 @pytest.fixture(autouse=True)
@@ -38,6 +40,40 @@ def test_sketches_and_snapshots_remember_a_passed_resume(shm: Path) -> None:
         sketch.unlink()
     train(shm, 20, 21, 2)
     assert "An earlier resume of this stage was exact" in read_verifications(shm, 1)[0]
+
+
+def test_sketches_remember_an_unclear_comparison(shm: Path) -> None:
+    train(shm, 0, 9)
+    train(shm, 8, 12, 1, scale=1.02)
+    assert read_sketches(shm, 0)[11].header.last_verification == "unverified"
+
+
+def test_a_stop_waits_for_the_last_repeated_step(shm: Path) -> None:
+    train(shm, 0, 8, KEEPSTEP_SNAPSHOT_EVERY="4")
+    run = plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": 4, "source": "memory", "newest_step": 8}), KEEPSTEP_GENERATION="1")
+    run.restore(state={"weights": np.ones((40, 40))})
+    while not run.should_stop:
+        run._session.stop.requested = True
+        run.step()
+    assert run.steps == 8
+
+
+@pytest.mark.parametrize("is_released", [True, False])
+def test_the_last_snapshot_waits_for_the_held_slot_or_warns(shm: Path, monkeypatch: pytest.MonkeyPatch, is_released: bool) -> None:
+    train(shm, 0, 9)
+    pin(shm, [0], 9)
+    run = plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": 9, "source": "memory"}), KEEPSTEP_VERIFIES="False")
+    run.restore(state={"weights": np.ones((40, 40))})
+    run._session.snapshots.writer.limit = 2
+    for _ in range(3):
+        run.step()
+    if is_released:
+        threading.Timer(0.1, unpin, (shm, [0], 9)).start()
+    else:
+        monkeypatch.setattr("keepstep.snapshot.writer.HELD_WAIT_S", 0.0)
+    run._session.finish()
+    assert max(header.step for *_, header in headers(shm, [0])) == (12 if is_released else 10)
+    assert ("Step 12 is not saved" in note_texts(shm, "SnapshotsDegraded")) != is_released
 
 
 def test_another_result_names_its_part(shm: Path) -> None:
