@@ -58,7 +58,8 @@ def compare_step(before: Sample, first: Sample, repeated: Sample, device_updates
     if not has_arrays:
         deciding = [each for each in distances if each.kind is not Kind.HINT]
     verification, decisive = judge_distances(deciding)
-    hints = [each.path for each in distances if each.kind in (Kind.NUMBER, Kind.HINT) and each.total > CLOSE and each is not decisive]
+    tolerance = CLOSE if verification.has_passed else 0.0
+    hints = [each.path for each in distances if each.kind in (Kind.NUMBER, Kind.HINT) and each.total > tolerance and each is not decisive]
     others = ", ".join(_describe_values(path, first, repeated) for path in hints[:MAX_NAMED])
     if verification.has_passed and others and not has_arrays:
         return Comparison(Verification.UNVERIFIED, f"changed no array of a part, and these values differ: {others}")

@@ -207,8 +207,9 @@ class Verifier:
             return "The state comes from another job, whose code or settings may differ"
         if sketch is not None and sketch.header.generation == self._origin.get("generation"):
             return None
-        earlier = f". An earlier resume of this stage was {self._last}" if self._last and self._last.has_passed else ""
-        return self._problem or f"No recorded update was repeated{earlier}"
+        if self._last and self._last.has_passed:
+            return f"An earlier resume of this stage was {self._last}, so KeepStep did not go back to repeat a step"
+        return self._problem or "No recorded update was repeated"
 
     def _compare(self, sketch: SketchFile, repeated: LateSample) -> None:
         from keepstep.verification.comparison import compare_step  # a script without NumPy loads it only now

@@ -14,7 +14,10 @@ from workers.policy.group import KEPT_INCIDENTS, Group, Note, Observation, Stage
 
 MAX_REPEAT_SECONDS = 10.0  # for several steps. A single step may take any time
 VERDICT_S = 30.0  # of new steps; a rank that has no verdict by then could not write it
-REMEDY = "Pass the missing state to run.restore. If the script is random by itself, set `restart.verification: skip`"
+REMEDY = (
+    "Pass the missing state to run.restore: whatever one step leaves for the next, including a batch that it has fetched ahead. "
+    "If the script is random by itself, set `restart.verification: skip`"
+)
 _BEST_FIRST = (Verification.EXACT, Verification.CLOSE, Verification.UNVERIFIED, Verification.DIFFERS)
 
 

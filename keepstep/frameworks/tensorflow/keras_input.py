@@ -26,7 +26,7 @@ _UNSEEDED = (
     "others. Call keras.utils.set_random_seed before you create the data"
 )
 _UNORDERED = (
-    "This fit reads its data with deterministic=False. So a restart may repeat some samples of the epoch, and leave out others. "
+    "KeepStep cannot restore the order of data with deterministic=False. So a restart may repeat some samples, and leave out others. "
     "Set deterministic=True in the dataset's calls and options"
 )
 _UNKNOWN = (
