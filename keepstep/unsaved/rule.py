@@ -87,6 +87,8 @@ class Look:
             value, place = found.value, found.place
             if id(value) in self._listed or (id(value) in self._part_ids and not advice.is_tree(value)):
                 continue
+            if found.kind is Kind.ARRAY and self._is_in_restored_tree(found):  # reading it would wait for its device
+                continue
             if found.kind in (Kind.WEIGHT, Kind.ARRAY):
                 if _is_lazy(value) or _is_padding(value) or not self._may_be_state(found) or self._all.shares_memory(value):
                     continue
@@ -96,6 +98,10 @@ class Look:
                 if read[place.variable] > SAMPLES * (1 if place.variable else 8):
                     continue
             yield found
+
+    def _is_in_restored_tree(self, found: Found) -> bool:
+        name = found.place.holder
+        return not found.place.variable and name in self._parts and name not in self._dropped and advice.is_tree(self._parts[name])
 
     def _may_be_state(self, found: Found) -> bool:
         like_weights = not found.place.library and tuple(found.value.shape) in self._shapes
