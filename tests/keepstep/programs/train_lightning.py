@@ -20,7 +20,7 @@ from torchmetrics import MeanMetric
 options = os.environ["ARGS"].split()
 L = importlib.import_module(os.environ.get("LIGHTNING_PACKAGE", "lightning.pytorch"))
 RANKS = int(os.environ["WORLD_SIZE"])
-batches = 0
+batches = []  # of this process. A counter would rightly get StateNotSaved
 warnings.simplefilter("ignore")
 
 
@@ -72,9 +72,8 @@ class Failure(L.Callback):
         fail_at("start")
 
     def on_train_batch_start(self, trainer, *_):
-        global batches
         fail_at(12 * fold + trainer.global_step)
-        batches += 1
+        batches.append(None)
 
     def on_train_end(self, *_):
         fail_at("end")
@@ -185,4 +184,4 @@ if "old_torch" in options:  # as if torch lacked a module that our snapshots nee
     sys.modules["torch.optim.swa_utils"] = None
 for fold in range("skip_fold" in options, 1 + ("folds" in options)):  # noqa: B007
     train()
-print("batches=", batches)
+print("batches=", len(batches))
