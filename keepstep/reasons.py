@@ -117,7 +117,7 @@ class EventReason(StrEnum):
 
     # The script
     STATE_NOT_SAVED = "StateNotSaved"  # something that training changes is in no snapshot, or the best model is gone
-    STATE_CHANGED = "StateChanged"  # training changed the parts. Or a state may be another training's
+    STATE_CHANGED = "StateChanged"  # training changed the parts, or an epoch was empty. Or a state may be another training's
     SETTINGS_CHANGED = "SettingsChanged"  # the script has other settings than when the restored state was saved, or a retry other inputs
     LOOP_STARTS_OVER = "LoopStartsOver"  # the loop ignores the restored step, so the job trains too long
     RANKS_NOT_JOINED = "RanksNotJoined"  # each JAX rank seems to train its own model

@@ -173,6 +173,7 @@ class Settings:
                     setattr(owner, key, new)
                 elif saved == old:  # the job is unchanged, so the value differs at every start, as a drawn seed does
                     note = NEEDS_RETRY
+                    arguments[key], self._text = old, None  # so that a retry still sees the change
                 elif saved != new:
                     note = KEPT.format(saved=shown(saved))
                 yield Change(f"{name}.{key}", old, new, note)
@@ -182,6 +183,11 @@ class Settings:
         """The settings that were changed on purpose, so that training should not continue as before."""
         arguments = self._argument_changes if self.is_other_job else []
         return [change.name for change in self._optimizer_changes + arguments][:LISTED]
+
+    @property
+    def redrawn_names(self) -> list[str]:
+        """The fractional arguments that have another value, as in a random search. Whole numbers may be seeds."""
+        return [change.name for change in self._argument_changes if isinstance(change.new, float)][:LISTED]
 
     def events(self) -> list[tuple[EventReason, str]]:
         """Return what the job should report. Call it once, in the first step."""

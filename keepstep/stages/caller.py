@@ -43,7 +43,8 @@ class Caller:
 
     def update_key(self, saved: StageKey) -> StageKey:
         """Return a saved key with today's hashes in place of those of an earlier release."""
-        if self.former and saved.place == self.former.place and (self.hides_loops or saved.loops == self.former.loops):
+        has_no_values = self.hides_loops and not self.key.loops
+        if self.former and saved.place == self.former.place and (has_no_values or saved.loops == self.former.loops):
             saved = replace(saved, place=self.key.place, loops=self.key.loops)
         return replace(
             saved, command=self.aliases.get(saved.command, saved.command), details=self.aliases.get(saved.details, saved.details)

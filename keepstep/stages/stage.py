@@ -122,7 +122,7 @@ class Stage:
         if hashes := self._stages.caller.key.hyperparameters:
             self.attach(HYPERPARAMETERS, lambda: hashes)
         if saved is not None:
-            self._stages.warn_if_doubtful(saved, self.settings.changed_names)
+            self._stages.warn_if_doubtful(saved, self.settings.changed_names or self.settings.redrawn_names)
         self._parts, self.elastic = parts, elastic and self._stages.others_are_elastic
         self._structure = self._framework.structure(parts)
         self._find_listeners()

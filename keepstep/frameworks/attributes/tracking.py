@@ -157,12 +157,12 @@ class Attributes:
         return found
 
     def _note_guards(self, changes: dict[Any, Node], path: str) -> None:
-        """Add to each lost value the flags that may say that it is set up: those that have been True exactly as long as it exists."""
+        """Add to each lost value the flags that may say that it is set up: those that became True when it appeared."""
         flags = _find_flags(changes)
         new_flags = flags - self._flags.get(path, set())
         earlier = self._guards.get(path, {})
         self._flags[path] = flags
-        self._guards[path] = {key: earlier.get(key, new_flags) & flags for key, node in changes.items() if "lost" in node}
+        self._guards[path] = {key: earlier.get(key, new_flags) for key, node in changes.items() if "lost" in node}
         for key, guards in self._guards[path].items():
             changes[key]["guards"] = [flag for flag in changes if flag in guards]
 

@@ -264,10 +264,11 @@ def _is_scheduler(value: Any) -> bool:
         return False
     if isinstance(value, LRScheduler):
         return True
-    if not has_state_dict(value) or _has_training_state(fields):
+    try:
+        state = value.state_dict() if has_state_dict(value) and not _has_training_state(fields) else None
+        return isinstance(state, dict) and not _has_training_state(state)
+    except Exception:  # its state may exist only after a step
         return False
-    state = value.state_dict()
-    return isinstance(state, dict) and not _has_training_state(state)
 
 
 def _has_training_state(tree: Any) -> bool:
@@ -321,6 +322,8 @@ def _function_changes(schedulers: Mapping[str, Any]) -> Iterator[Change]:
         if not isinstance(scheduler, LambdaLR) or scheduler.last_epoch < 0 or any(scheduler.state_dict().get("lr_lambdas", ())):
             continue  # a call could change a function that has a state
         try:
+            if all(function(0) == function(scheduler.last_epoch) for function in scheduler.lr_lambdas):
+                continue  # it may read a counter that the script has yet to set
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # about a call outside of a step
                 rates = zip(plain(scheduler.get_last_lr()), plain(scheduler.get_lr()), strict=False)

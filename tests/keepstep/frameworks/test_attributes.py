@@ -190,6 +190,9 @@ def test_a_flag_does_not_claim_that_a_lost_file_is_open() -> None:
     vars(after).update(file=sys.stdout, armed=True)
     assert restored.snapshot()["Callback"]["file"]["guards"] == ["armed"]
     assert list(restored.warnings) == ["Callback.improved"]
+    for after.armed in (False, True):
+        state = restored.snapshot()
+    assert state["Callback"]["file"]["guards"] == ["armed"]
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import lr_scheduler as lr
 
 from keepstep.frameworks.pytorch.adapter import Torch
+from keepstep.frameworks.pytorch.settings import TorchSettings
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from tests.keepstep.frameworks.torch_runs import torch_run
@@ -247,3 +248,38 @@ def test_a_retry_changes_the_rate_that_a_script_gives_a_used_optimizer(shm: Path
     train(shm, range(4), prepare=partial(second_stage, 0.5), by_hand=halve)
     retry()
     assert train(shm, range(4, 5), prepare=partial(second_stage, 0.125))[0][0] == 0.0625
+
+
+def test_a_retry_applies_the_value_that_a_restart_has_kept_out() -> None:
+    class Average:
+        def __init__(self, decay: float) -> None:
+            self.decay = decay
+
+        def state_dict(self) -> dict[str, float]:
+            return dict(vars(self))
+
+        def load_state_dict(self, state: dict[str, float]) -> None:
+            vars(self).update(state)
+
+    record = TorchSettings({"average": Average(0.9)}).state()
+    for is_retry, expected in (False, 0.9), (True, 0.99):
+        parts = {"average": Average(0.99)}
+        settings = TorchSettings(parts)
+        parts["average"].load_state_dict({"decay": 0.9})
+        settings.load(record, is_retry)
+        settings.merge(parts)
+        assert (parts["average"].decay, settings.redrawn_names) == (expected, ["average.decay"])
+        record = settings.state()
+
+
+def test_a_wrapper_may_lack_its_state_before_the_first_step() -> None:
+    class Wrapper:
+        def __init__(self) -> None:
+            self.optimizer = torch.optim.SGD([torch.zeros(1)], 0.1)
+
+        def state_dict(self) -> dict[str, float]:
+            return {"rate": vars(self)["rate"]}
+
+        def load_state_dict(self, state: dict[str, float]) -> None: ...
+
+    assert TorchSettings({"wrapper": Wrapper()}).optimizers()
