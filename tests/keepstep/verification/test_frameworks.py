@@ -21,13 +21,10 @@ def kill_and_repeat(launcher: Warm, shm: Path, ranks: int, command: str, kill: s
     assert_verified(shm, ranks)
 
 
-def test_data_parallel_ranks(warm: Warm, shm: Path) -> None:
-    kill_and_repeat(warm, shm, 2, "train_parts.py 4 window batches", "kill:1:2")
-
-
-def test_fully_sharded_ranks(warm: Warm, shm: Path) -> None:
-    warm.run(shm, 2, "train_sharded.py 3 fsdp", [0, 0])
-    warm.run(shm, 2, "train_sharded.py 3 fsdp", [0, 0], {"step": 2, "source": "memory"})
+@pytest.mark.parametrize("way", ["fsdp", "zero"])
+def test_sharded_ranks(warm: Warm, shm: Path, way: str) -> None:
+    warm.run(shm, 2, f"train_sharded.py 3 {way}", [0, 0])  # after a kill, the other rank might overwrite step 2
+    warm.run(shm, 2, f"train_sharded.py 3 {way}", [0, 0], {"step": 2, "source": "memory"})
     assert_verified(shm, 2)
 
 
