@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-from keepstep.snapshot.format import age_key
+from keepstep.snapshot.format import age_key, folder_name
 from tests.simulation.agents import SimAgent
 from tests.simulation.clock import Dice
 from workers.contract.agent_messages import CheckpointFound, RestoreTestResult
@@ -81,11 +81,11 @@ class SimTasks:
         if away and not isinstance(task, ReadBack | Prune):
             return Failed(task, "an agent is away", agent_died=True)
         match task:
-            case SaveCheckpoint(generation, step):
+            case SaveCheckpoint(generation):
                 if generation != self.committing:
                     return Failed(task, "its generation has ended", unwanted=True)
                 is_full = self.dice.fault(0.1) or self.spec.job_id in self.storage.full
-                return Failed(task, "storage is full") if is_full else Saved(self._commit(generation, step, now))
+                return Failed(task, "storage is full") if is_full else Saved(self._commit(task, now))
             case TryRestore():
                 return RestoreTried(task, tuple(RestoreTestResult(0.1, compared=True) for _ in agents))
             case ReadBack():
@@ -95,8 +95,11 @@ class SimTasks:
                     self.storage.commits[self.spec.job_id].pop(url, None)
                 return Pruned(urls, ())
 
-    def _commit(self, generation: int, step: int, now: float) -> CheckpointRecord:
+    def _commit(self, task: SaveCheckpoint, now: float) -> CheckpointRecord:
         """Commit a checkpoint. It already exists if a coordinator died before it could report the commit."""
+        generation, step = task.generation, task.step
         url = f"{self.spec.storage_url}/{step}.{self.spec.attempt}.{generation}"
         record = CheckpointRecord(self.spec.job_id, self.spec.attempt, generation, step, url, 1, 1, self.spec.world_size, now, 0.1)
+        if task.is_base:  # no list shows it
+            return replace(record, url=f"{self.spec.storage_url}/{folder_name(step, self.spec.attempt, generation, is_base=True)}")
         return self.storage.commits.setdefault(self.spec.job_id, {}).setdefault(url, record)
