@@ -16,6 +16,7 @@ _OUR_FOLDER = f"{Path(__file__).parents[1]}/"
 _INSTALLED = ("site-packages", "dist-packages", _OUR_FOLDER, f"{Path(os.__file__).parent}/", "<frozen ")
 _KEPT_LOCALS = re.compile(r"(?<!\*\*)(?<!% )(?<! in )(?<!dict\()\b(locals|vars)\(\)(?![.\[])")  # not unpacked, copied or only read
 _user_packages: set[str] = set()  # installed folders and single modules
+_trainer_caller: list[str] = []  # the same for the package that has started the newest trainer
 
 
 class Call(NamedTuple):
@@ -37,11 +38,25 @@ def adopt_calling_package() -> None:
     if frame is None:
         return
     file = frame.f_code.co_filename
-    package = frame.f_globals.get("__package__")
     if is_user_file(file) or file.startswith(_OUR_FOLDER):
         return
-    _user_packages.add(file.rsplit("/", package.count(".") + 1)[0] + "/" if package else file)
+    _user_packages.add(_find_package(frame))
     _class_files.cache_clear()
+
+
+def note_trainer_caller(library: str) -> None:
+    """Let the package that has called a trainer of the module ``library`` tell stages apart. It may be a library in all other respects."""
+    frame = sys._getframe(1)
+    while frame.f_back and frame.f_code.co_filename.startswith(_OUR_FOLDER):
+        frame = frame.f_back
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    is_unrelated = package == library.partition(".")[0] or package in sys.stdlib_module_names
+    _trainer_caller[:] = [] if is_unrelated or user_files(frame) else [_find_package(frame)]
+
+
+def _find_package(frame: FrameType) -> str:
+    file, package = frame.f_code.co_filename, frame.f_globals.get("__package__")
+    return file.rsplit("/", package.count(".") + 1)[0] + "/" if package else file
 
 
 def is_user_file(file: str) -> bool:
@@ -78,22 +93,21 @@ def _class_files(kind: type) -> tuple[str, ...]:
     return tuple(dict.fromkeys(file for file in files if file and file.endswith(".py") and is_user_file(file)))
 
 
-def _user_frames() -> list[FrameType]:
+def _user_frames(packages: tuple[str, ...]) -> list[FrameType]:
     """Return the frames of the user's code in this thread, innermost first. The last is the script: those of the launcher are left out."""
     frames, frame = [], sys._getframe(1).f_back
     while frame is not None:
-        if user_files(frame):
+        if user_files(frame) or frame.f_code.co_filename.startswith(packages):
             frames.append(frame)
         is_script = frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__"
         frame = None if is_script else frame.f_back
     return frames
 
 
-def find_calls() -> list[Call]:
+def find_calls(*, with_trainer_caller: bool = False) -> list[Call]:
     """Return the user's lines that have led to this call, innermost first. Drop them soon, because they keep tensors alive."""
-    return [
-        Call(os.path.abspath(frame.f_code.co_filename), frame.f_lineno, _copy_locals(frame), frame.f_globals) for frame in _user_frames()
-    ]
+    frames = _user_frames(tuple(_trainer_caller) if with_trainer_caller else ())
+    return [Call(os.path.abspath(frame.f_code.co_filename), frame.f_lineno, _copy_locals(frame), frame.f_globals) for frame in frames]
 
 
 def _copy_locals(frame: FrameType) -> dict[str, Any] | None:

@@ -58,7 +58,7 @@ class Caller:
 
 def find_caller() -> Caller:
     """Describe the place in the user's script that has led to this call."""
-    calls = find_calls()
+    calls = find_calls(with_trainer_caller=True)
     lines = [f"{os.path.basename(call.file)}:{call.line}" for call in calls]
     place, values, loops = _describe_place(calls)
     job = os.environ.get("KEEPSTEP_JOB_ID", "")

@@ -93,10 +93,11 @@ def _take_torch(tensor: Any) -> Any:
         tensor = local(tensor)
     if type(tensor) not in plain:
         return None
+    places = _find_places(tensor.numel(), tensor.device)  # an error here must not leave a sample of only the small arrays
     try:
         if not tensor.data_ptr() or (tensor.storage_offset() and not tensor.untyped_storage().size()):  # FSDP frees what it has gathered
             return None
-        return tensor.detach().take(_find_places(tensor.numel(), tensor.device))
+        return tensor.detach().take(places)
     except RuntimeError:  # sparse, or of a type that has no such kernel
         return None
 

@@ -82,3 +82,8 @@ def test_warnings_and_studies_see_the_device(simulated: Warm, shm: Path) -> None
         assert states[2][entry] != states[3][entry]
     trial |= {"fp32": True, "fingerprints": False, "last_step": 1}
     assert simulated.run(shm, 1, f"{PROGRAMS}/device_watched.py", [0], KEEPSTEP_TRIAL=json.dumps(trial))[0]["dtype="] == "torch.float32"
+
+
+def test_a_repeated_step_shows_each_fault_on_the_device(simulated: Warm) -> None:
+    (verdicts,) = simulated.run(None, 1, f"{PROGRAMS}/repeated_steps.py", [0], KEEPSTEP_STAGE="training")
+    assert (verdicts["right="], verdicts["faults="]) == ("close", "differs")

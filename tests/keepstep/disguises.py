@@ -15,7 +15,7 @@ from hashlib import sha256
 from pathlib import Path
 
 VARIABLE = "DISGUISE_PROGRAMS"
-_PROTOCOL = re.compile(r"__\w+__|.*state_dict")
+_PROTOCOL = re.compile(r"__\w+__|.*state_dict|logs")  # Keras passes ``logs`` by name
 
 
 def rename_identifiers(source: str) -> str:
@@ -95,7 +95,14 @@ def disguise(program: Path, home: Path) -> Path:
 
 def choose_program(program: Path) -> Path:
     """Return the program itself, or its disguise if the variable asks for that."""
-    return _disguise_once(program)[0] if os.environ.get(VARIABLE) else program
+    if not os.environ.get(VARIABLE) or "pytest.main" in program.read_text():  # pytest finds tests and fixtures by name
+        return program
+    return _disguise_once(program)[0]
+
+
+def choose_name(name: str) -> str:
+    """Return what a class is called in the program from ``choose_program``."""
+    return _scramble(name) if os.environ.get(VARIABLE) else name
 
 
 @cache

@@ -25,6 +25,7 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.claim import RIVAL, find_other_launcher
 from keepstep.rank.protection import step_down
 from keepstep.rank.rivals import claim_for_trainer
+from keepstep.rank.user_code import note_trainer_caller
 
 _ADD_CALLBACK = "Call keepstep.start(), use run.strategy, and add the callback keepstep.keras.KeepStep"
 _TESTED_VERSION = "Use TensorFlow from 2.18 with Keras from 3.5"
@@ -47,6 +48,7 @@ def _fit(package: Any, fit: Any, model: Any, /, *args: Any, **options: Any) -> A
         bound = None  # Keras reports it
     if bound is None or _is_fitting.get():
         return fit(model, *args, **options)
+    note_trainer_caller(package.__name__)
     _is_fitting.set(True)
     try:
         bound.apply_defaults()

@@ -32,6 +32,7 @@ def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) ->
     from keepstep.frameworks.trainers.support import remove_patches
     from keepstep.lightning import KeepStep
     from keepstep.rank.protection import leave_trainer, note_termination
+    from keepstep.rank.user_code import note_trainer_caller
 
     is_asked = any(isinstance(callback, KeepStep) and not is_added(callback) for callback in trainer.callbacks)
     if not is_asked and step_aside_in_thread():
@@ -40,6 +41,7 @@ def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) ->
     if _fitting:  # a fit inside another one is part of that one's step
         return fit(trainer, *args, **options)
     trainer.callbacks = with_one(KeepStep, trainer.callbacks)  # Lightning replaces it if configure_callbacks returns one
+    note_trainer_caller(fit.__module__)
     _fitting.append(trainer)
     try:
         result = fit(trainer, *args, **options)

@@ -16,6 +16,7 @@ from keepstep.frameworks.trainers.transformers_fallback import OwnCheckpoints, a
 from keepstep.patches.transformers import ENTRY, OUTPUT_DIR
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.rank.protection import leave_trainer, step_down
+from keepstep.rank.user_code import note_trainer_caller
 
 UPGRADE = "Use transformers 4.51 or newer with torch 2.6 or newer, and the newest KeepStep"
 _OWN_TRAIN = ProtectionReport(
@@ -42,6 +43,7 @@ def _train(train: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: 
         return train(trainer, resume_from_checkpoint, *args, **options)
     with ExitStack() as call:
         if _is_new_training():
+            note_trainer_caller("transformers")
             _training.append(trainer)
             call.callback(_training.clear)
             resume_from_checkpoint = _protect(trainer, resume_from_checkpoint, call, is_asked)
