@@ -114,6 +114,12 @@ class EventReason(StrEnum):
     CHECKPOINT_UNVERIFIED = "CheckpointUnverified"  # a restore test or a drill's check failed, or could not run
     RETENTION_FAILED = "RetentionFailed"  # old checkpoints could not be deleted
     SNAPSHOTS_DEGRADED = "SnapshotsDegraded"  # snapshots are missing, or they or their parity lack memory or time. Failures cost more
+    SAVING_OVERDUE = "SavingOverdue"  # the job trains, but its snapshots, their parity or its checkpoints have stopped
+
+    # Wrong or slow
+    DIVERGED = "Diverged"  # the weights have become NaN, or the loss stays far above its earlier level
+    REPLICAS_DIFFER = "ReplicasDiffer"  # ranks that should have equal weights do not
+    SLOWDOWN = "Slowdown"  # the job stays slower than it was or could be. The message names the cause
 
     # The script
     STATE_NOT_SAVED = "StateNotSaved"  # something that training changes is in no snapshot, or the best model is gone
@@ -175,6 +181,10 @@ WARNINGS: dict[str, Affects] = {
     EventReason.WORK_SKIPPED: Affects.ONE_RESUME,
     EventReason.STARTED_OVER: Affects.NO_RESUME,
     EventReason.SNAPSHOTS_DEGRADED: Affects.NO_RESUME,
+    EventReason.SAVING_OVERDUE: Affects.NO_RESUME,
+    EventReason.DIVERGED: Affects.NO_RESUME,
+    EventReason.REPLICAS_DIFFER: Affects.NO_RESUME,
+    EventReason.SLOWDOWN: Affects.NO_RESUME,
     EventReason.RESIZE_REFUSED: Affects.NO_RESUME,
     EventReason.STRANGER_CONNECTED: Affects.NO_RESUME,
     EventReason.VARIABLE_IGNORED: Affects.NO_RESUME,
