@@ -93,7 +93,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         prior_failures=job.failures,
         prior_best_step=job.best_step,
         prior_counted_step=job.pace.counted_step,
-        prior_protection=job.protection if job.protection.report or job.protection.needs_resume_arguments else None,
+        prior_protection=job.protection if job.protection.is_known else None,
         prior_longest_pause=job.longest_pause,
         committed_step=job.stored_step or 0,
         origin=job.origin,

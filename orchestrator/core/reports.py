@@ -1,7 +1,7 @@
 """Updates job and attempt from a coordinator's report. PURE.
 
 Invariants: only a newer report or one with an outcome changes anything; best step and generation never decrease, even if a restarted
-coordinator reports lower values.
+coordinator reports lower values. Only a rollback lowers the best step.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ def learn(d: JobDecision, report: GroupReport) -> None:
     _record_news(d, report)
     if report.nodes is not None:
         _release_nodes(d, report.nodes)
+    _follow_rollback(d, report)
     generation = max(d.job.generation, report.generation)
     d.learn_attempt(
         report_version=max(d.attempt.report_version, report.version),
@@ -73,6 +74,14 @@ def learn(d: JobDecision, report: GroupReport) -> None:
     if report.started_at is not None:
         _close(d, report, report.started_at)
     pause_if_differs(d, report)
+
+
+def _follow_rollback(d: JobDecision, report: GroupReport) -> None:
+    """Forget the abandoned steps once the job has gone back, so that later attempts count the repeated ones as progress."""
+    for rollback in report.protection.rollbacks if report.protection else ():
+        if rollback.is_done and rollback not in d.job.protection.rollbacks:
+            has_own = rollback.good_step > (d.job.origin.step if d.job.origin else 0)
+            d.learn(best_step=rollback.good_step, checkpoint_step=rollback.good_step if has_own else None)
 
 
 def _release_nodes(d: JobDecision, nodes: NodeReport) -> None:

@@ -24,7 +24,8 @@ class Inventory:
         """Update the list of the job's checkpoints. Raises Unavailable if storage does not respond."""
         listed = self._store.checkpoint_urls(job.id)
         found = self._stored.listed(self._folder_of(job), expected=bool(listed))
-        new = [record for url, record in found.items() if record is not None and record.job_id == job.id and url not in listed]
+        own = {url: record for url, record in found.items() if record is not None and record.job_id == job.id}
+        new = [record for url, record in own.items() if url not in listed or record.ruined]  # a rollback marks it later
         gone = listed - found.keys()
         if new or gone:
             self._store.relist(job.id, sorted(new, key=lambda record: record.committed_at), gone)

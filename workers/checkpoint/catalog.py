@@ -10,13 +10,14 @@ from __future__ import annotations
 import errno
 import math
 import os
+import re
 import shutil
 import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from io import RawIOBase
 from pathlib import Path
 from typing import BinaryIO
@@ -51,10 +52,12 @@ from workers.checkpoint.staged import share_of, size_of_share, write_staged
 from workers.checkpoint.storage import CHUNK, LocalFolder, open_folder, read_small
 from workers.contract.agent_messages import CheckpointProblem, Unfit
 from workers.contract.messages import CheckpointRecord
+from workers.contract.protection import Rollback
 from workers.system.memory_budget import ListTooLarge
 
 MOST_SCANNED = 30_000  # checkpoints of one job
 REMOVING = "removing"  # file in the folder of a checkpoint that retention has begun to delete
+_ROLLBACK = re.compile(r"abandoned-after-(\d{1,16})-a(\d{1,9})-g(\d{1,9})")
 
 
 class NoRoom(StateError):
@@ -72,6 +75,7 @@ class CheckpointRef:
     problem: CheckpointProblem | None
     manifest: bool  # whether it exists, readable or not
     record: CheckpointRecord | None = None
+    abandoned: bool = False  # by a rollback
 
     @property
     def finite(self) -> bool:
@@ -108,7 +112,26 @@ def catalog(storage_url: str, *, scan: bool = False, deadline: float = math.inf)
             refs.append(CheckpointRef(folder.url, *parsed, problem_of(error), True))
     if storage_error is not None and all(ref.problem for ref in refs):
         raise storage_error  # storage failed, not the checkpoints
-    return sorted(refs, key=lambda r: age_key(r.step, r.attempt, r.generation), reverse=True)
+    marks = [match for file in root.files() if (match := _ROLLBACK.fullmatch(file.name))] if refs else []
+    return _apply_marks(sorted(refs, key=lambda r: age_key(r.step, r.attempt, r.generation), reverse=True), marks)
+
+
+def mark_abandoned(storage_url: str, rollback: Rollback) -> None:
+    """Tell all readers of the catalog about a rollback. The file is empty, so it fits on a full disk. Raises StateError, OSError."""
+    root = open_folder(storage_url).child(FOLDER)
+    if root.exists():
+        root.write(f"abandoned-after-{rollback.good_step}-a{rollback.attempt}-g{rollback.generation}", [], make_folder=False)
+
+
+def _apply_marks(newest_first: Sequence[CheckpointRef], marks: Sequence[re.Match[str]]) -> list[CheckpointRef]:
+    """Flag the abandoned checkpoints in one pass, because a job can forge any number of marks."""
+    rollbacks = sorted((int(mark[2]), int(mark[3]), int(mark[1])) for mark in marks)
+    refs, good_step = [], math.inf
+    for ref in newest_first:
+        while rollbacks and rollbacks[-1][:2] >= (ref.attempt, ref.generation):
+            good_step = min(good_step, rollbacks.pop()[2])
+        refs.append(replace(ref, abandoned=True, record=ref.record and replace(ref.record, ruined=True)) if ref.step > good_step else ref)
+    return refs
 
 
 def imported(url: str, step: int) -> CheckpointRef:

@@ -262,7 +262,6 @@ class Unfit(StrEnum):
     UNSUITED = "unsuited"  # intact, but from another number of ranks or a newer KeepStep
     NO_ROOM = "no_room"  # intact, but too large for a node's shared memory
     UNREADABLE = "unreadable"  # storage cannot read it now
-    UNWANTED = "unwanted"  # intact, but its metrics were NaN or infinite
 
 
 @dataclass(frozen=True)
@@ -287,6 +286,10 @@ class CheckpointFound:
     manifest: bool = True  # False: left from an interrupted write or removal
     world_size: int | None = None  # of the job that wrote it
     base: CheckpointFound | None = None  # its base checkpoint, see ``keepstep.snapshot.format``
+    ruined: bool = False  # see ``CheckpointRecord``
+    abandoned: bool = False  # according to a rollback's mark in storage
+    attempt: int = field(default=0, compare=False)
+    generation: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True)

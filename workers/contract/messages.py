@@ -357,7 +357,7 @@ class CheckpointRecord:
     committed_at: float
     write_seconds: float
     finite: bool = True  # False: metrics were NaN or infinite at this step
-    ruined: bool = False  # NaN has spread through its arrays
+    ruined: bool = False  # NaN has spread through its arrays, or a rollback has abandoned it
     frozen_bytes: int = field(default=0, compare=False)  # of ``bytes``, shared with other checkpoints; only its event keeps this
 
 

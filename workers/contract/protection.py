@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import Annotated
 
 from keepstep.protocol.protection import FirstUpdate, ProtectionReport
+from keepstep.protocol.sanitizing import Limits
+
+KEPT_ROLLBACKS = 20
 
 
 class StartKind(StrEnum):
@@ -56,6 +60,21 @@ class LaterStage:
 
 
 @dataclass(frozen=True)
+class Rollback:
+    """Abandons the states after ``good_step`` that ``generation`` or an earlier one has made. See ``workers.policy.rollback``."""
+
+    cause: Annotated[str, Limits(100)]
+    attempt: int
+    generation: int
+    good_step: int  # once the job has gone back, that of the restored state
+    bad_step: int
+    is_done: bool = False
+
+    def abandons(self, step: int, attempt: int, generation: int) -> bool:
+        return step > self.good_step and (attempt, generation) <= (self.attempt, self.generation)
+
+
+@dataclass(frozen=True)
 class ProtectionState:
     report: ProtectionReport | None = None  # None until it is known
     has_stepped_down: bool = False  # its newest training has
@@ -63,6 +82,16 @@ class ProtectionState:
     later_stage: LaterStage | None = None  # until the job reports a new step
     is_unasked: bool = False  # in any generation; see ``RankReport``
     needs_resume_arguments: bool = False  # some training of the job, or of the one that it retries, had no snapshots
+    rollbacks: Annotated[tuple[Rollback, ...], Limits(KEPT_ROLLBACKS)] = ()  # oldest first
+    good_steps: Annotated[tuple[int, ...], Limits(10)] = ()  # the last ones before alarms, for retention
+
+    @property
+    def is_known(self) -> bool:
+        """Whether it has anything that the next attempt needs."""
+        return bool(self.report or self.needs_resume_arguments or self.good_steps)
+
+    def abandons(self, step: int, attempt: int, generation: int) -> bool:
+        return any(rollback.abandons(step, attempt, generation) for rollback in self.rollbacks)
 
     def for_retry(self) -> ProtectionState:
         return ProtectionState(needs_resume_arguments=self.needs_resume_arguments)

@@ -10,11 +10,12 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from keepstep.reasons import Reason
 from keepstep.snapshot.format import age_key, parse_name
 from keepstep.snapshot.tree import StateError
-from workers.checkpoint.catalog import CheckpointRef, catalog, ever_committed, generation_in_storage, imported, sweep
+from workers.checkpoint.catalog import CheckpointRef, catalog, ever_committed, generation_in_storage, imported, mark_abandoned, sweep
 from workers.checkpoint.outcome import FINAL_OUTCOMES, read_outcome, write_outcome
 from workers.checkpoint.owner import Fenced, FolderOwner, claim
 from workers.checkpoint.refusal import explain_refusal
@@ -23,6 +24,7 @@ from workers.checkpoint.verification_files import find_base, mark_kept, remove_b
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Origin, RunEnded
+from workers.contract.protection import ProtectionState, Rollback
 from workers.policy.accounting import timesheet
 from workers.policy.group import Group, Stage
 from workers.system.background import in_thread, start_thread
@@ -46,10 +48,10 @@ class Listing:
     refused: str | None = None
     run_ended: RunEnded | None = None
     _swept_generation: int | None = None  # the base checkpoints before it were removed
-    _marks: dict[int, Future[None]] = field(default_factory=dict)  # the writes, by kept step
+    _marks: dict[int | Rollback, Future[None]] = field(default_factory=dict)  # the writes, by kept step or rollback
 
     def keep_up(self) -> None:
-        """Drop the listing and the base checkpoint when the recovery is over, and mark a kept step. Call this after each decision."""
+        """Drop the listing and the base checkpoint when the recovery is over, and write marks. Call this after each decision."""
         group = self.group()
         if group.stage not in USED_IN:
             self.found = self.problem = None
@@ -57,18 +59,20 @@ class Listing:
             self._swept_generation = group.generation  # if this fails, the next generation tries again
             start_thread(remove_bases, self.spec.storage_url, self.spec.attempt, group.generation)
         if group.kept_step is not None:
-            self._mark_kept(group.kept_step)
+            self._mark(mark_kept, group.kept_step)
+        for rollback in group.protection.rollbacks:
+            self._mark(mark_abandoned, rollback)
 
-    def _mark_kept(self, step: int) -> None:
-        write = self._marks.get(step)
+    def _mark(self, write_mark: Callable[[str, Any], None], subject: int | Rollback) -> None:
+        write = self._marks.get(subject)
         if write is None or (write.done() and write.exception()):
-            self._marks[step] = start_thread(mark_kept, self.spec.storage_url, step)
+            self._marks[subject] = start_thread(write_mark, self.spec.storage_url, subject)
 
     async def read(self, asked_at: float) -> None:
         """List the checkpoints. Errors are kept in ``problem`` and ``refused``."""
         found, past, refused, problem, run_ended = None, -1, None, None, None
         try:
-            listed = await in_thread(read_catalog, self.spec, self.group().generation, limit_s=READ_S)
+            listed = await in_thread(read_catalog, self.spec, self.group().generation, self.group().protection, limit_s=READ_S)
             run_ended = await in_thread(read_outcome, self.spec.storage_url, self.spec.job_id, limit_s=READ_S)
             found, past = listed
         except Fenced as error:
@@ -99,7 +103,7 @@ class Listing:
             _log.warning("the outcome could not be written to storage: %s", error)
 
 
-def read_catalog(spec: GroupSpec, generation: int) -> tuple[tuple[CheckpointFound, ...], int]:
+def read_catalog(spec: GroupSpec, generation: int, protection: ProtectionState | None = None) -> tuple[tuple[CheckpointFound, ...], int]:
     """Return (checkpoints in the job's folder, newest first; newest generation of this attempt found there, or -1).
 
     Claims the folder, so that earlier attempts can no longer commit. Removes their incomplete checkpoints, unless all complete ones were
@@ -113,7 +117,8 @@ def read_catalog(spec: GroupSpec, generation: int) -> tuple[tuple[CheckpointFoun
     if whole or not ever_committed(spec.storage_url):
         sweep(spec.storage_url, spec.attempt, max(generation, past))
         found = [c for c in found if c.manifest or whole]  # next to complete ones, they are reported as skipped
-    if not found and spec.origin is not None:
+    abandons = (protection or ProtectionState()).abandons
+    if spec.origin is not None and all(c.abandoned or abandons(c.step, c.attempt, c.generation) for c in found):
         return found_in(read_origin(spec.origin)), past
     listed = list(found_in(found))
     if found:
@@ -124,7 +129,13 @@ def read_catalog(spec: GroupSpec, generation: int) -> tuple[tuple[CheckpointFoun
 
 def found_in(listed: Iterable[CheckpointRef]) -> tuple[CheckpointFound, ...]:
     """Convert a catalog for ``workers.policy``."""
-    return tuple(CheckpointFound(c.url, c.step, c.problem, c.finite, c.manifest, c.record.world_size if c.record else None) for c in listed)
+    return tuple(map(_convert, listed))
+
+
+def _convert(ref: CheckpointRef) -> CheckpointFound:
+    found = CheckpointFound(ref.url, ref.step, ref.problem, ref.finite, ref.manifest)
+    found = replace(found, abandoned=ref.abandoned, attempt=ref.attempt, generation=ref.generation)
+    return replace(found, world_size=ref.record.world_size, ruined=ref.record.ruined) if ref.record else found
 
 
 def read_origin(origin: Origin) -> list[CheckpointRef]:
@@ -140,7 +151,7 @@ def read_origin(origin: Origin) -> list[CheckpointRef]:
     older = (c for c in catalog(storage_url) if named is None or age_key(c.step, c.attempt, c.generation) <= age_key(*named))
     if origin.is_of_other_project:  # the ranks would trust a later step as the job's own
         older = (c for c in older if c.step <= origin.step)
-    return [_without_foreign(c, origin.job_id) for c in older]
+    return [_without_foreign(replace(c, abandoned=c.abandoned and c.url != origin.url), origin.job_id) for c in older]
 
 
 def _refuse_planted(origin: Origin, storage_url: str) -> None:

@@ -25,7 +25,7 @@ QUICK_S = 30.0  # without reported steps, an equal failure within this time coun
 LONGEST_SIGNATURE = 64  # characters; a job's row may hold thousands, and ranks choose their text
 
 # Other user errors end a job as ``UserError``.
-USER_REASONS = {Cause.INCOMPLETE: Reason.INCOMPLETE, Cause.NON_FINITE: Reason.NON_FINITE}
+USER_REASONS = {Cause.INCOMPLETE: Reason.INCOMPLETE}
 # A restart would only repeat these, so they end the job whatever its budgets are.
 FINAL_REASONS = {Cause.LOW_PROTECTION: Reason.PROTECTION_TOO_LOW, Cause.INTERNAL_ERROR: Reason.INTERNAL_ERROR}
 

@@ -10,7 +10,7 @@ from workers.contract.messages import FailureClass, FollowUp, Outcome, RankRepor
 from workers.policy.actions import StopRanks
 from workers.policy.budget import FINAL_REASONS, charge
 from workers.policy.causes import Cause
-from workers.policy.ending import STOP_LIMIT_S, close_group, give_up, lose_group
+from workers.policy.ending import STOP_LIMIT_S, give_up, lose_group
 from workers.policy.group import REPEAT_S, SHOWN, AgentSeen, Decision, Group, Observation, Recovery, Stage, gone_agents
 from workers.policy.incidents import amend, new_incident, put
 from workers.policy.lost_nodes import describe, losses
@@ -116,12 +116,8 @@ def fail(group: Group, now: float, verdict: Verdict) -> Decision:
     group = put(group, incident).say(now, EventReason.FAILURE, incident.message, verdict.rank)
     if stop_reason:
         reason, explanation = stop_reason
-        end = close_group if verdict.cause == Cause.NON_FINITE else give_up  # the job itself has declared its newest state useless
         message = f"{verdict.evidence}; {explanation}" if explanation else verdict.evidence
-        return end(group, now, Outcome.FAILED, reason, message)
-    poisoned = [r.nonfinite_since for r in group.ranks if r.nonfinite_since is not None and r.generation == group.generation]
-    if poisoned and verdict.kind == FailureClass.USER:  # no other failure justifies losing finished steps
-        group = replace(group, roll_back=min(poisoned))
+        return give_up(group, now, Outcome.FAILED, reason, message)
     group = replace(group.go(Stage.STOPPING, now), recovery=Recovery(incident, now), training=False, stacks_asked_at=None)
     return Decision(group, (StopRanks(group.generation),), "Failure", now + REPEAT_S)
 

@@ -211,13 +211,12 @@ class Group:
     incidents: tuple[Incident, ...] = ()
     recovery: Recovery | None = None
     nonfinite: tuple[str, ...] = ()  # metrics of this generation that an event reported as NaN or infinite
-    roll_back: int | None = None  # metrics were NaN or infinite from this step on, so restore an earlier state
     stacks_asked_at: float | None = None  # when the stacks of silent ranks were requested
     doubts: tuple[str, ...] = ()  # reasons of this attempt's warnings about every resume
     pauses: tuple[str, ...] = ()  # places whose long pauses were reported
     not_before: float | None = None  # earliest next start, after repeated failures
     restore: RestoreOrder | None = None
-    excluded: tuple[CheckpointFound, ...] = ()  # damaged or unwanted checkpoints that this attempt ignores
+    excluded: tuple[CheckpointFound, ...] = ()  # damaged checkpoints that this attempt ignores
     away_since: float | None = None  # since when a listed checkpoint cannot be read
     unfetched: tuple[int, ...] = ()  # steps that could not be completed from the nodes' memory in this recovery
     checkpoints: tuple[CheckpointRecord, ...] = ()  # committed by this attempt, oldest first
@@ -305,7 +304,16 @@ class Group:
         """Step of the newest usable checkpoint that this attempt committed or bypassed."""
         bad = self.damaged | self.barred
         stored: list[CheckpointRecord | CheckpointFound | None] = [*self.checkpoints, self.bypassed]
-        return max((c.step for c in stored if c and c.url not in bad), default=None)
+        return max((c.step for c in stored if c and c.url not in bad and not self.has_abandoned(c)), default=None)
+
+    @property
+    def is_rolling_back(self) -> bool:
+        """Whether the nodes' memory may still hold states that a rollback has abandoned."""
+        return any(not rollback.is_done for rollback in self.protection.rollbacks[-1:])
+
+    def has_abandoned(self, checkpoint: CheckpointRecord | CheckpointFound) -> bool:
+        is_marked = isinstance(checkpoint, CheckpointFound) and checkpoint.abandoned
+        return is_marked or self.protection.abandons(checkpoint.step, checkpoint.attempt, checkpoint.generation)
 
     @property
     def barred(self) -> frozenset[str]:
@@ -320,7 +328,7 @@ class Group:
     @property
     def may_hold_state(self) -> bool:
         """Whether the nodes' memory may hold snapshots that are worth a final checkpoint. During a rollback, they are not."""
-        return self.reports_steps and self.generation >= self.spec.first_generation and self.roll_back is None
+        return self.reports_steps and self.generation >= self.spec.first_generation and not self.is_rolling_back
 
     @property
     def backing_off(self) -> bool:

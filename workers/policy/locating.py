@@ -17,13 +17,12 @@ from itertools import cycle, groupby
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from keepstep.snapshot.neighbor import InboxAddress
-from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Fetch, Holder, OwnSource, Repair, RestoreOrder, Unfit
+from workers.contract.agent_messages import CheckpointFound, Fetch, Holder, OwnSource, Repair, RestoreOrder
 from workers.policy.group import Group, Observation, holders
 from workers.policy.rebuilding import Cover, rebuilds, share_parity
 
 SOURCES = 4  # nodes to try for one part
 NAMED_RANGES = 8  # of ranks, in a message
-NONFINITE = CheckpointProblem(Unfit.UNWANTED, "its metrics were NaN or infinite")
 
 
 def without_storage(group: Group, seen: Observation, unusable: tuple[int, ...] = ()) -> RestoreOrder | None:
@@ -121,7 +120,7 @@ def _shares(group: Group, seen: Observation, step: int, world_size: int) -> dict
 
 def report_gone(group: Group, seen: Observation, now: float, restore: RestoreOrder) -> Group:
     """Record an event if ``restore`` loses more than a step because the state of some ranks is in no node's memory."""
-    if restore.source not in (Source.STORAGE, Source.NONE) or group.roll_back is not None:
+    if restore.source not in (Source.STORAGE, Source.NONE):
         return group
     found = _parts(group, seen)
     gone = {step: _gone(group, parts, world_size) for (step, world_size), parts in found.items() if step > restore.step + 1}
@@ -159,9 +158,13 @@ class _Parts:
 def _parts(group: Group, seen: Observation) -> dict[tuple[int, int], _Parts]:
     """Return the parts by (step, world size)."""
     found: dict[tuple[int, int], _Parts] = defaultdict(_Parts)
+    if group.is_rolling_back:
+        return found
     per_node, ours = group.spec.resources.processes_per_node, group.spec.world_size
     for agent in seen.agents:
         for held in agent.status.holdings if agent.status else ():
+            if any(rollback.abandons(held.step, rollback.attempt, held.generation) for rollback in group.protection.rollbacks):
+                continue  # its node was away during the rollback
             parts = found[held.step, ours]
             parts.unverified |= not held.verified
             if held.valid:
@@ -204,19 +207,6 @@ class _Replicas:
         """Return the first ones from node ``home`` on, which spreads the load."""
         first = bisect_left(self._nodes, home)
         return self._ring[first : first + min(SOURCES, len(self._nodes))]
-
-
-def skip_nonfinite(group: Group, now: float, catalog: tuple[CheckpointFound, ...]) -> Group:
-    """Skip checkpoints with NaN or infinite metrics if the job sets ``stop_on_nan``. It would only stop again."""
-    barred = group.barred
-    sound = [c for c in catalog if c.problem is None and c.url not in barred]
-    taken = next((c for c in sound if c.finite), None)
-    if not group.spec.restart.stop_on_nan or taken is None or taken is sound[0]:
-        return group
-    left = tuple(replace(c, problem=NONFINITE) for c in sound[: sound.index(taken)])
-    text = f"metrics were NaN or infinite at step {left[-1].step}; going back to the checkpoint of step {taken.step}"
-    group = group.say(now, EventReason.RESTORING, text)
-    return replace(group, excluded=(*group.excluded, *left))
 
 
 def skip_damaged(group: Group, now: float, damaged: CheckpointFound) -> Group:

@@ -45,7 +45,7 @@ def plan_repeat(group: Group, seen: Observation, newest: RestoreOrder, now: floa
     headers = _list_sketches(group, seen)
     if any(header.base_step == newest.step for header in headers):
         return group, replace(newest, held_step=newest.step)
-    if is_proven(group, headers) or group.roll_back is not None:
+    if is_proven(group, headers):
         return group, newest
     if group.restore is not None and group.restore.newest_step == newest.step:
         return group.with_verification(obstacle=INTERRUPTED), newest

@@ -16,6 +16,7 @@ from workers.policy.accounting import keep_books, set_preparing
 from workers.policy.actions import Action, Launch, Release, TerminateRanks, Unstage
 from workers.policy.checkpointing import take_results, tend
 from workers.policy.counted_steps import follow_reporting, remember_counted
+from workers.policy.divergence import handle_nan
 from workers.policy.ending import closing, end, end_idle, ended, finish, lose_group, saving
 from workers.policy.failing import (
     LAUNCH_S,
@@ -56,10 +57,11 @@ from workers.policy.protection import judge_protection, remember_protection
 from workers.policy.repeating import find_wrong_ending, release_held, warn_if_interrupted
 from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
 from workers.policy.restoring import locate, stage
+from workers.policy.rollback import finish_rollback
 from workers.policy.serving import needed, restart_after, tend_restarts
 from workers.policy.starting_over import remember_later_stage, remember_start
 from workers.policy.vacating import save_and_vacate, started_small, too_few_nodes
-from workers.policy.verdict import failed, judge, judge_metrics, judge_success, judge_unseen_files, only_secondary, secondary
+from workers.policy.verdict import failed, judge, judge_success, judge_unseen_files, only_secondary, secondary
 from workers.policy.verification import complete_incidents, is_needless_jump, judge_resume
 from workers.policy.watching import has_served, report_nonfinite, settled, training_since
 
@@ -95,8 +97,7 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
         group = replace(group, end=seen.end)
     if group.end is not None and (group.stage in _ENDS_AT_ONCE or ranks_wait(group, seen)):
         group = end_idle(group, now)
-    is_settled = not group.roster.untried and group.roll_back is None  # else its state is on the way, or storage has a poisoned one
-    if group.roster.vacates and group.stage in _BETWEEN_GENERATIONS and is_settled:
+    if group.roster.vacates and group.stage in _BETWEEN_GENERATIONS and not group.roster.untried:  # else its state is on the way
         group = group.go(Stage.SAVING, now)
     if group.roster.lost and group.stage in _BETWEEN_GENERATIONS:
         return after_loss(group, seen, now)
@@ -127,7 +128,7 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
         return group
     if (switched := follow_reporting(group, ranks)) is not group:
         group, ranks = switched, ranks_of(switched, seen)
-    group = remember_start(replace(group, ranks=ranks), now)
+    group = remember_start(finish_rollback(replace(group, ranks=ranks)), now)
     steps = [r.step for r in ranks if r.step and not r.counted]
     best = max([*steps, group.best_step or 0]) or None
     longest = max([group.longest_pause, *(r.longest_pause for r in ranks if r.longest_pause is not None)])
@@ -226,9 +227,8 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
 def _watch(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Turn:
     """Check the metrics and the progress of running ranks, and move them if better nodes are ready."""
     group = report_nonfinite(group, ranks, now)
-    poisoned = judge_metrics(ranks) if group.spec.restart.stop_on_nan else None
-    if poisoned is not None:
-        return fail(group, now, poisoned)
+    if (ruined := handle_nan(group, ranks, now)) is not None:
+        return ruined
     hang = check_hang(group, seen, ranks, now)
     if hang.verdict is not None:
         return fail(hang.group, now, hang.verdict) if hang.all_ranks else restart_after(hang.group, ranks, now, hang.verdict)

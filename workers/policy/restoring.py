@@ -18,8 +18,9 @@ from workers.policy.failing import disturbance, fail, stop_ranks
 from workers.policy.fetching import state_is_ready
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, all_stopped, holders
 from workers.policy.incidents import lost_text, put, resumed
-from workers.policy.locating import NONFINITE, newest_generation, report_gone, skip_damaged, skip_nonfinite, without_storage
+from workers.policy.locating import newest_generation, report_gone, skip_damaged, without_storage
 from workers.policy.repeating import is_doubtful_repeat, plan_repeat
+from workers.policy.rollback import begin_repeat, drop_abandoned
 from workers.policy.verdict import Verdict
 from workers.policy.verification import begin_resume, complete_incidents, judge_resume
 
@@ -36,8 +37,6 @@ def locate(group: Group, seen: Observation, now: float) -> Turn:
     if any(a.status is None or not a.status.stopped or a.status.lineup not in (None, group.spec.lineup_hash) for a in asked):
         return Decision(group, (Regroup(group.spec.lineup),), "Regrouping", now + REPEAT_S)
     newest = without_storage(group, seen)
-    if group.roll_back is not None and (newest.step if newest is not None else group.checkpoint_step or 0) >= group.roll_back - 1:
-        return _roll_back(group, seen, now, group.roll_back)
     if newest is not None and newest.step >= (group.checkpoint_step or 0) and not is_doubtful_repeat(group, newest.step):
         return _launch_from(group, seen, now, newest)
     if seen.refused is not None:
@@ -54,9 +53,8 @@ def locate(group: Group, seen: Observation, now: float) -> Turn:
 
 def _from_storage(group: Group, seen: Observation, now: float, catalog: tuple[CheckpointFound, ...], newest: RestoreOrder | None) -> Turn:
     """Restore the newest undamaged checkpoint, unless the state in memory (``newest``) is as new."""
-    group = skip_nonfinite(group, now, catalog)
     barred = group.barred
-    left = [c for c in catalog if c.url not in barred]
+    left = [c for c in drop_abandoned(group, catalog) if c.url not in barred]
     sound = [c for c in left if c.problem is None or c.problem.why is not Unfit.DAMAGED]
     if newest is not None and not any(c.step > newest.step or (c.step == newest.step and is_doubtful_repeat(group, c.step)) for c in sound):
         return _launch_from(group, seen, now, newest)
@@ -71,12 +69,14 @@ def _from_storage(group: Group, seen: Observation, now: float, catalog: tuple[Ch
         listed = "; ".join(f"step {c.step}: {c.problem}" for c in bad[:10])
         message = f"no checkpoint can be restored, and starting from zero would lose all steps. {listed}"
         return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
+    if group.spec.origin is None and any(map(group.has_abandoned, catalog)):
+        return _launch_from(group, seen, now, RestoreOrder(Source.NONE, 0))
     committed = max([group.spec.committed_step, *(c.step for c in group.checkpoints)])
     if committed:
         where = "storage" if group.spec.origin is None or group.checkpoints else f"storage of {group.spec.origin.source}"
         message = f"the checkpoint of step {committed} is missing from {where}. Put it back and retry the job, or submit a new one"
         return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
-    if group.best_step:
+    if group.best_step and not group.is_rolling_back:
         text = f"there is no snapshot or checkpoint yet, so {group.best_step} steps are repeated"
         group = group.say(now, EventReason.RESTORING, text)
     return _launch_from(group, seen, now, RestoreOrder(Source.NONE, 0))
@@ -109,25 +109,6 @@ def _unfit(group: Group, seen: Observation, now: float, found: CheckpointFound, 
     if now - (group.away_since or now) > STORAGE_S:
         return _storage_away(group, seen, now, why)
     return Decision(group, (again,), "CheckpointUnreadable", now + REPEAT_S)
-
-
-def _roll_back(group: Group, seen: Observation, now: float, since: int) -> Turn:
-    """Go back to the newest checkpoint before step ``since``, when metrics became NaN or infinite. If there is none, restore as usual.
-
-    Avoid the state of the step just before, if possible: its update has usually ruined the weights, after its loss was computed."""
-    if seen.catalog is None and seen.refused is None and now - group.since <= STORAGE_S:
-        return Decision(group, (ReadCatalog(group.since),), "ReadingCatalog", now + REPEAT_S)
-    barred = group.barred
-    left = [c for c in seen.catalog or () if c.url not in barred]
-    earlier = [c for c in left if c.problem is None and c.finite and c.step < since]
-    if not earlier:
-        return replace(group, roll_back=None)
-    taken = next((c for c in earlier if c.step < since - 1), earlier[0])
-    text = f"metrics have been NaN or infinite since step {since}; going back to the checkpoint of step {taken.step}"
-    group = group.say(now, EventReason.RESTORING, text)
-    poisoned = tuple(replace(c, problem=NONFINITE) for c in left if c.step >= max(since - 1, taken.step + 1))
-    restore = _order_for(group, taken)
-    return replace(group.go(Stage.STAGING, now), excluded=group.excluded + poisoned, restore=restore)
 
 
 def _storage_away(group: Group, seen: Observation, now: float, why: str) -> Turn:
@@ -169,6 +150,7 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
     group = complete_incidents(judge_resume(group, seen, now, is_over=True))
     group, restore = plan_repeat(group, seen, restore, now)
     group = report_gone(group, seen, now, restore)
+    group = begin_repeat(group, restore, now)
     recovery = group.recovery
     if recovery is not None:
         if recovery.incident.last_step is not None and group.counted_step is None:  # else the script reports no steps, and restores nothing
@@ -187,7 +169,6 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
         recovery=recovery,
         training=False,
         nonfinite=(),
-        roll_back=None,
     )
     group = begin_resume(group, restore)
     return group if restore.pending else state_is_ready(group)

@@ -67,6 +67,8 @@ def find_exemption(group: Group, restore: RestoreOrder) -> str:
     """Return why no rank will compare a step after this restore. Empty if they may."""
     if group.spec.restart.verification == "skip":
         return "The job has `restart.verification: skip`"
+    if restore.source is Source.STORAGE and any(each.good_step == restore.reached_step for each in group.protection.rollbacks):
+        return "A rollback has abandoned the steps after this checkpoint, so they may differ"
     if group.spec.trial:
         return "The job is a trial of a study"
     if group.spec.roles:

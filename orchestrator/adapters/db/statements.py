@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
-from sqlalchemy import Connection, Table, bindparam, insert, or_, update
+from sqlalchemy import Connection, Table, and_, bindparam, insert, or_, update
 from sqlalchemy.dialects import postgresql, sqlite
 
 from orchestrator.adapters.db.notifications import notify
@@ -100,3 +100,11 @@ def _upserting(dialect: str, table: Table, names: tuple[str, ...], unique: tuple
     statement = _insert_into(dialect, table)
     changes = {name: statement.excluded[name] for name in names if name not in unique}
     return statement.on_conflict_do_update(index_elements=unique, set_=changes)
+
+
+def flag_abandoned(connection: Connection, job: Job) -> None:
+    """List the checkpoints that the job's rollbacks have abandoned as ruined."""
+    column = CHECKPOINTS.c
+    abandoned = [and_(column.step > each.good_step, column.generation <= each.generation) for each in job.protection.rollbacks]
+    if abandoned:
+        connection.execute(update(CHECKPOINTS).where(column.job_id == job.id, ~column.ruined, or_(*abandoned)).values(ruined=True))

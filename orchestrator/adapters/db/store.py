@@ -34,6 +34,7 @@ from orchestrator.adapters.db.references import SqlReferences, find_job_dependen
 from orchestrator.adapters.db.rows import clean, require_readable, row, value
 from orchestrator.adapters.db.sets import SqlSets, active_set_with, take_over_members
 from orchestrator.adapters.db.statements import (
+    flag_abandoned,
     guarded,
     guarded_update,
     guarded_values,
@@ -208,6 +209,7 @@ class SqlStore(JobQueries):
             upsert(connection, INCIDENTS, list(incidents.values()), ("job_id", "attempt", "generation", "number"))
             checkpoints = {record.url: row(CHECKPOINTS, record) for record in step.checkpoints}
             upsert(connection, CHECKPOINTS, list(checkpoints.values()), ("url",))
+            flag_abandoned(connection, step.job)
             for check in step.checks:
                 record_check(connection, step.job.id, check)
             save_bookings(connection, step)
@@ -272,7 +274,7 @@ class SqlStore(JobQueries):
     def relist(self, job_id: str, new: Sequence[CheckpointRecord], gone: Collection[str]) -> None:
         """Add ``new`` checkpoints (oldest first) to the job's list, and remove those whose URLs are in ``gone``."""
         require_readable(Checkpoint, CHECKPOINTS, new)
-        newest = max((record.step for record in new), default=0)
+        newest = max((record.step for record in new if not record.ruined), default=0)
         mine = JOBS.c.id == clean(job_id)
         later = or_(JOBS.c.checkpoint_step.is_(None), JOBS.c.checkpoint_step < newest)
         with writing(self._engine) as connection:
@@ -281,7 +283,7 @@ class SqlStore(JobQueries):
             upsert(connection, CHECKPOINTS, [row(CHECKPOINTS, record) for record in new], ("url",))
             listed = CHECKPOINTS.c.url.in_([clean(url) for url in gone])
             connection.execute(delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == clean(job_id), listed))
-            if new:
+            if newest:
                 connection.execute(update(JOBS).where(mine, later).values(checkpoint_step=newest, version=JOBS.c.version + 1))
 
     def save_check(self, job_id: str, check: CheckpointCheck) -> None:

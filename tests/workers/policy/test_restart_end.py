@@ -42,11 +42,14 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import CheckpointRecord, GroupPhase, Outcome
+from workers.contract.protection import Rollback
 from workers.policy.actions import Launch
+from workers.policy.causes import Cause
 from workers.policy.checkpoint_actions import CheckpointState
 from workers.policy.final_checkpoint import FINAL_SAVE_S
 from workers.policy.group import AGENT_RETURN_S, AgentSeen, EndRequest, Group, Observation, Stage
 from workers.policy.restart import decide_group
+from workers.policy.rollback import abandon
 
 
 @pytest.mark.parametrize(
@@ -199,7 +202,9 @@ AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
             group(Stage.STOPPING, recovery=recovery()), look(*LEFT_40), Stage.SAVING, SAVE, "WritingFinalCheckpoint", id="recovers"
         ),
         pytest.param(group(Stage.WARMING), look(*LEFT_40), Stage.SAVING, SAVE, "WritingFinalCheckpoint", id="agents came back"),
-        pytest.param(group(Stage.LOCATING, roll_back=30), idle(), Stage.ENDED, (), "Stopped", id="goes back behind it"),
+        pytest.param(
+            abandon(group(Stage.LOCATING), Cause.NON_FINITE, 29, 30), idle(), Stage.ENDED, (), "Stopped", id="goes back behind it"
+        ),
         pytest.param(group(Stage.WARMING, generation=-1), idle(ready=False), Stage.ENDED, (), "Stopped", id="nothing ran yet"),
         pytest.param(group(Stage.FINISHING), look(*LEFT_40), Stage.FINISHING, SAVE, "WritingFinalCheckpoint", id="it succeeds"),
         pytest.param(group(Stage.SAVING), look(*LEFT_40), Stage.SAVING, SAVE, "WritingFinalCheckpoint", id="it lasts"),
@@ -255,7 +260,12 @@ def test_a_failed_group_saves_its_state(before: Group, seen: Observation, stage:
 
 def test_a_job_that_stops_on_nan_does_not_save_that_state() -> None:
     seen = ranks_seen(rank(0), rank(1, nonfinite=(("loss", 38),), nonfinite_since=38))
-    assert short(decide_group(replace(TRAINS, spec=spec(stop_on_nan=True)), seen, NOW)) == (Stage.CLOSING, STOP, "NonFinite")
+    tried = Rollback("non_finite", 1, 2, 20, 38, is_done=True)
+    assert short(decide_group(replace(TRAINS, spec=spec(stop_on_nan=True)).with_protection(rollbacks=(tried,)), seen, NOW)) == (
+        Stage.CLOSING,
+        STOP,
+        "NonFinite",
+    )
 
 
 def test_a_later_request_shortens_and_one_that_saves_nothing_stays() -> None:

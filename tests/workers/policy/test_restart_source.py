@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -140,7 +139,7 @@ from workers.policy.restoring import STORAGE_S
         ),
         pytest.param(
             idle(catalog=(found(36), found(30))),
-            {"excluded": (found(36, "not finite", Unfit.UNWANTED),)},
+            {"excluded": (found(36, "flipped"),)},
             Stage.STAGING,
             (StageCheckpoint(found(30).url),),
             "ReadingCheckpoint",
@@ -170,25 +169,6 @@ def test_a_torn_checkpoint_is_skipped_with_an_event_once() -> None:
     assert said(first) == ["StateUnusable"]
     assert "step 36" in first.group.events[0].message
     assert said(decide_group(first.group.go(Stage.LOCATING, NOW), seen, NOW)) == ["StateUnusable"]
-
-
-@pytest.mark.parametrize(
-    ("stop_on_nan", "finite", "step"),
-    [
-        pytest.param(True, (False, False, True), 20, id="the newest from before"),
-        pytest.param(True, (True, False, True), 40, id="the newest is finite"),
-        pytest.param(True, (False, False, False), 40, id="no earlier finite one exists"),
-        pytest.param(False, (False, False, True), 40, id="the job does not mind"),
-    ],
-)
-def test_another_attempt_does_not_go_on_from_metrics_that_would_stop_it(stop_on_nan: bool, finite: tuple[bool, ...], step: int) -> None:
-    catalog = tuple(replace(found(at), finite=known) for at, known in zip((40, 30, 20), finite, strict=True))
-    before = group(Stage.LOCATING, given=spec(stop_on_nan=stop_on_nan))
-    after = decide_group(before, idle(catalog=catalog), NOW).group
-    assert after.restore is not None
-    assert (after.stage, after.restore.step) == (Stage.STAGING, step)
-    assert any("going back to" in e.message for e in after.events) == (step == 20)
-    assert after.checks == ()
 
 
 def test_starting_from_zero_after_progress_is_reported() -> None:

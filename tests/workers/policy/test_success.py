@@ -12,7 +12,6 @@ from tests.workers.make import (
     END,
     NOW,
     ended,
-    found,
     group,
     idle,
     look,
@@ -23,12 +22,10 @@ from tests.workers.make import (
     silent,
     spec,
     status,
-    unfit,
-    with_memory,
 )  # fmt: skip
-from workers.contract.agent_messages import CheckpointFound, RestoreOrder, Unfit
-from workers.contract.messages import FailureClass, Origin, Outcome, RankReport, RankState
-from workers.policy.group import Group, Observation, Stage
+from workers.contract.agent_messages import RestoreOrder
+from workers.contract.messages import FailureClass, Origin, Outcome, RankReport
+from workers.policy.group import Observation, Stage
 from workers.policy.restart import decide_group
 
 TRAINS = group(Stage.TRAINING, training=True, started_at=NOW - 15)
@@ -102,14 +99,14 @@ def test_a_non_finite_metric_is_reported_once_per_generation() -> None:
 @pytest.mark.parametrize(
     ("seen", "reason"),
     [
-        (ranks_seen(rank(0), NAN), "NonFinite"),
+        (ranks_seen(rank(0), NAN), "RollingBack"),
         (ranks_seen(rank(0), replace(NAN, nonfinite_since=None)), "Training"),
     ],
 )
-def test_a_job_may_stop_on_metrics_that_stay_non_finite(seen: Observation, reason: str) -> None:
+def test_a_job_may_roll_back_on_metrics_that_stay_non_finite(seen: Observation, reason: str) -> None:
     decision = decide_group(replace(TRAINS, spec=spec(stop_on_nan=True)), seen, NOW)
     assert decision.reason == reason
-    if reason == "NonFinite":
+    if reason == "RollingBack":
         incident = decision.group.incidents[-1]
         assert (incident.cause, incident.kind, incident.blamed_rank) == ("non_finite", FailureClass.USER, 1)
         assert "rank 1 has reported NaN or infinite values of loss since step 38" in incident.message
@@ -154,63 +151,6 @@ def test_a_script_without_steps_is_relaunched_not_recovered() -> None:
     after = decide_group(before, ranks_seen(silent(0, started_at=NOW - 0.5), silent(1, started_at=NOW - 0.5)), NOW)
     (event,) = [e for e in after.group.events if e.reason == "Recovered"]
     assert "relaunched in 0.500 s; the script reports no steps" in event.message
-
-
-POISONED = replace(TRAINS, spec=spec(stop_on_nan=True, max_user_errors=5), restore=None)
-BACK_AT_20 = RestoreOrder(Source.STORAGE, 20, found(20).url)
-
-
-def poisoned_then_stopped(before: Group = POISONED) -> Group:
-    return decide_group(before, ranks_seen(rank(0), NAN), NOW).group
-
-
-@pytest.mark.parametrize(
-    ("catalog", "reason", "restore"),
-    [
-        pytest.param(None, "ReadingCatalog", None, id="storage is asked, though memory holds the newest state"),
-        pytest.param((found(40), found(20), found(10)), "ReadingCheckpoint", BACK_AT_20, id="the newest from before"),
-        pytest.param(
-            (found(40), replace(found(30), finite=False), found(20)),
-            "ReadingCheckpoint",
-            BACK_AT_20,
-            id="a flagged one is passed over",
-        ),
-        pytest.param((found(40), found(30, "flipped"), found(20)), "ReadingCheckpoint", BACK_AT_20, id="so is a damaged one"),
-        pytest.param((found(40),), "Launching", RestoreOrder(Source.MEMORY, 40), id="none from before: as after any failure"),
-        pytest.param((), "Launching", RestoreOrder(Source.MEMORY, 40), id="no checkpoint at all"),
-    ],
-)
-def test_a_program_that_fails_on_poisoned_metrics_goes_back_behind_them(
-    catalog: tuple[CheckpointFound, ...] | None, reason: str, restore: RestoreOrder | None
-) -> None:
-    decision = decide_group(poisoned_then_stopped(), with_memory((40,), (40,), catalog=catalog), NOW)
-    assert (decision.reason, decision.group.restore) == (reason, restore)
-    assert any("going back to" in e.message for e in decision.group.events) is (restore == BACK_AT_20)
-
-
-@pytest.mark.parametrize(("in_memory", "stored", "taken"), [(37, (20,), 20), (40, (37, 20), 20), (40, (37,), 37), (36, (20,), 36)])
-def test_a_roll_back_avoids_the_step_before_the_first_nan(in_memory: int, stored: tuple[int, ...], taken: int) -> None:
-    seen = with_memory((in_memory,), (in_memory,), catalog=tuple(map(found, stored)))
-    assert decide_group(poisoned_then_stopped(), seen, NOW).group.restore.step == taken
-
-
-def test_an_infrastructure_failure_costs_no_steps_whatever_the_metrics_are() -> None:
-    before = replace(POISONED, spec=spec())
-    stopped = decide_group(before, ranks_seen(rank(0), replace(NAN, signal=9, ended_at=NOW, state=RankState.EXITED)), NOW).group
-    decision = decide_group(stopped, with_memory((40,), (40,)), NOW)
-    assert decision.group.restore == RestoreOrder(Source.MEMORY, 40)
-
-
-def test_a_roll_back_happens_once_and_what_it_left_is_never_taken_again() -> None:
-    back = decide_group(poisoned_then_stopped(), with_memory((40,), (40,), catalog=(found(40), found(20))), NOW).group
-    assert [(c.step, c.problem) for c in back.excluded] == [(40, unfit("its metrics were NaN or infinite", Unfit.UNWANTED))]
-    assert not back.damaged
-    launched = decide_group(back, idle(staged={found(20).url: None}), NOW).group
-    assert (launched.stage, launched.roll_back, launched.nonfinite) == (Stage.LAUNCHING, None, ())
-    assert launched.recovery is not None
-    assert (launched.recovery.incident.resumed_step, launched.recovery.incident.lost_steps) == (20, 20)
-    again = replace(POISONED, failures=launched.failures)
-    assert poisoned_then_stopped(again).reason == "NoProgress"
 
 
 @pytest.mark.parametrize(("reached", "warned"), [(None, True), (40, True), (41, False)])

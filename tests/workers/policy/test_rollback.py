@@ -1,0 +1,77 @@
+"""A rollback takes the newest good checkpoint, and nothing brings the abandoned states back."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from keepstep.protocol.report import Source
+from tests.workers.make import NEXT, NOW, TRAINS, committed, found, group, idle, rank, ranks_seen, spec, with_memory
+from workers.contract.agent_messages import CheckpointFound
+from workers.contract.messages import FailureClass, Origin
+from workers.policy.causes import Cause
+from workers.policy.group import Group, Stage
+from workers.policy.restart import decide_group
+from workers.policy.rollback import has_tried, roll_back
+from workers.policy.verdict import Verdict
+
+VERDICT = Verdict(FailureClass.USER, Cause.NON_FINITE, 1, "NaN", "non_finite", NOW)
+SAVED = replace(TRAINS, checkpoints=(committed(20), committed(40)), ranks=(rank(0), rank(1)))
+STOPPED = roll_back(SAVED, NOW, VERDICT, 37, 38).group
+
+
+def repeating() -> Group:
+    staging = decide_group(STOPPED, idle(catalog=(found(40), found(20))), NOW).group
+    launched = decide_group(staging, idle(staged={found(20).url: None}), NOW).group
+    return decide_group(launched.go(Stage.TRAINING, NOW), ranks_seen(*(rank(n, generation=NEXT, step=21) for n in (0, 1))), NOW).group
+
+
+@pytest.mark.parametrize("before", [STOPPED, group(Stage.LOCATING, given=spec(attempt=2), protection=STOPPED.protection)])
+@pytest.mark.parametrize(
+    ("catalog", "reason", "step"),
+    [
+        pytest.param(None, "ReadingCatalog", None, id="memory does not count"),
+        pytest.param((found(40), found(37), found(10)), "ReadingCheckpoint", 37, id="the newest from before"),
+        pytest.param((found(40), replace(found(30), ruined=True), found(20)), "ReadingCheckpoint", 20, id="not a ruined one"),
+        pytest.param((found(40), replace(found(30), ruined=True)), "ReadingCheckpoint", 30, id="NaN on purpose in all"),
+        pytest.param((found(40), found(30, "flipped"), found(20)), "ReadingCheckpoint", 20, id="not a damaged one"),
+        pytest.param((found(40),), "Launching", 0, id="the start"),
+    ],
+)
+def test_where_it_goes(before: Group, catalog: tuple[CheckpointFound, ...] | None, reason: str, step: int | None) -> None:
+    decision = decide_group(before, with_memory((40,), (40,), catalog=catalog), NOW)
+    assert (decision.reason, decision.group.restore and decision.group.restore.step) == (reason, step)
+    assert any("goes back to its start" in event.message for event in decision.group.events) == (step == 0)
+
+
+def test_it_never_abandons_the_origin() -> None:
+    stopped = roll_back(replace(TRAINS, spec=spec(origin=Origin("job-y", found(30).url, 30))), NOW, VERDICT, 29, 31).group
+    assert decide_group(stopped, idle(catalog=(found(30),)), NOW).group.restore.step == 30
+
+
+def test_storage_that_stays_away_does_not_bring_the_snapshots_back() -> None:
+    assert decide_group(STOPPED.go(Stage.LOCATING, NOW - 3600), with_memory((40,), (40,)), NOW).group.restore is None
+
+
+def test_repeated_steps_are_progress_at_no_cost() -> None:
+    after = repeating()
+    assert (after.is_rolling_back, after.training, after.best_step, after.checkpoint_step, after.failures) == (False, True, 21, 20, ())
+    assert [(each.resumed_step, each.lost_steps, each.verification) for each in after.incidents] == [(20, 20, "unverified")]
+
+
+@pytest.mark.parametrize(("newest", "step"), [(found(40), 20), (replace(found(40), attempt=1, generation=NEXT), 40)])
+def test_a_later_restart_takes_only_repeated_steps(newest: CheckpointFound, step: int) -> None:
+    after = decide_group(repeating().go(Stage.LOCATING, NOW), with_memory((41,), (41,), catalog=(newest, found(20))), NOW).group
+    assert (after.restore.source, after.restore.step) == (Source.STORAGE, step)
+
+
+def test_the_mark_in_storage_is_enough_for_a_later_attempt() -> None:
+    seen = idle(catalog=(replace(found(40), abandoned=True), found(20)))
+    assert decide_group(group(Stage.LOCATING), seen, NOW).group.restore.step == 20
+
+
+@pytest.mark.parametrize(("step", "is_tried"), [(21, True), (38, True), (138, True), (139, False)])
+def test_each_cause_gets_one_try_near_a_step(step: int, is_tried: bool) -> None:
+    assert has_tried(repeating(), Cause.NON_FINITE, step) == is_tried
+    assert not has_tried(repeating(), Cause.HARDWARE, step)

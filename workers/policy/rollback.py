@@ -1,0 +1,102 @@
+"""PURE: goes back to the newest checkpoint from before the state went wrong. It costs no budget.
+
+    roll_back -> the ranks stop -> ``restoring`` sees no snapshots and no abandoned checkpoints -> all ranks make a step -> done
+
+A ``Rollback`` says which states are abandoned. It reaches later attempts through the server, and through a mark in storage.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.reasons import EventReason, Reason
+from workers.contract.agent_messages import CheckpointFound, RestoreOrder
+from workers.contract.messages import FollowUp, Incident, Outcome
+from workers.contract.protection import KEPT_ROLLBACKS, Rollback
+from workers.policy.actions import StopRanks
+from workers.policy.causes import Cause
+from workers.policy.group import REPEAT_S, Decision, Group, Recovery, Stage
+from workers.policy.incidents import new_incident, put
+from workers.policy.verdict import Verdict
+
+NEAR_STEPS = 100  # GPUs round differently each time, so a fault of the script may return a little later
+
+
+def has_tried(group: Group, cause: Cause, bad_step: int) -> bool:
+    """Return whether ``cause`` has had its rollback. A job earns another once it has gained more steps than the last one has cost."""
+    tries = (each for each in group.protection.rollbacks if each.cause == cause)
+    return any(bad_step <= each.bad_step + max(NEAR_STEPS, each.bad_step - each.good_step) for each in tries)
+
+
+def roll_back(group: Group, now: float, verdict: Verdict, good_step: int, bad_step: int) -> Decision:
+    """Record an incident, and restart from the newest checkpoint up to ``good_step``. ``bad_step``: where the fault showed."""
+    incident = replace(_open_incident(group, verdict, now), action_reason="the job rolls back")
+    group = put(abandon(group, verdict.cause, good_step, bad_step), incident).say(now, EventReason.FAILURE, incident.message, verdict.rank)
+    group = replace(group.go(Stage.STOPPING, now), recovery=Recovery(incident, now), training=False, stacks_asked_at=None)
+    return Decision(group, (StopRanks(group.generation),), "RollingBack", now + REPEAT_S)
+
+
+def stop_ruined(group: Group, now: float, verdict: Verdict, good_step: int, reason: Reason, why: str) -> Decision:
+    """Fail the job without saving its state, and name the command that continues from a good one."""
+    restored = max((each.good_step for each in group.protection.rollbacks[-1:] if each.good_step <= good_step), default=0)
+    group = abandon(group, verdict.cause, good_step, good_step + 1)
+    step, retry = group.checkpoint_step or restored, f"keepstep retry {group.spec.job_id}"
+    command = f"{retry} --step {step}" if step > _first_step(group) else retry
+    why = f"{why}. To continue, run `{command}`, and add your fix with --set or --working-dir"
+    incident = replace(_open_incident(group, verdict, now), action=FollowUp.STOP, action_reason=why)
+    group = put(group, incident).say(now, EventReason.FAILURE, incident.message, verdict.rank)
+    group = group.close(now, Outcome.FAILED, reason, f"{verdict.evidence}; {why}")
+    return Decision(group, (StopRanks(group.generation),), reason, now + REPEAT_S)
+
+
+def _open_incident(group: Group, verdict: Verdict, now: float) -> Incident:
+    blamed = group.report_of(verdict.rank)
+    return new_incident(group, verdict, blamed.node_id if blamed else verdict.node, now)
+
+
+def _first_step(group: Group) -> int:
+    return group.spec.origin.step if group.spec.origin else 0
+
+
+def abandon(group: Group, cause: Cause, good_step: int, bad_step: int) -> Group:
+    """Give up all states after ``good_step``. The next start rolls back, in whichever attempt it comes."""
+    rollback = Rollback(cause.value, group.spec.attempt, group.generation, max(good_step, _first_step(group)), bad_step)
+    group = keep_good(group, rollback.good_step).with_verification(differing_step=None)
+    return group.with_protection(rollbacks=(*group.protection.rollbacks, rollback)[-KEPT_ROLLBACKS:])
+
+
+def keep_good(group: Group, good_step: int) -> Group:
+    """Make retention keep the newest checkpoint up to ``good_step``. It does so for the job's first alarm and its two newest."""
+    steps = tuple(dict.fromkeys((*group.protection.good_steps, good_step)))
+    return group.with_protection(good_steps=steps[:1] + steps[1:][-2:])
+
+
+def drop_abandoned(group: Group, catalog: tuple[CheckpointFound, ...]) -> list[CheckpointFound]:
+    """Return the checkpoints that a start may use. If all are ruined, they hold NaN on purpose."""
+    wanted = [c for c in catalog if not group.has_abandoned(c)]
+    if group.is_rolling_back and any(c.problem is None and not c.ruined for c in wanted):
+        return [c for c in wanted if not c.ruined]
+    return wanted
+
+
+def begin_repeat(group: Group, restore: RestoreOrder, now: float) -> Group:
+    """Note the state that a rollback has found. The steps after it count as progress again."""
+    if not group.is_rolling_back:
+        return group
+    text = f"going back to the checkpoint of step {restore.reached_step}"
+    if restore.reached_step <= _first_step(group):
+        text = f"the job has written no good checkpoint, so it goes back to its start at step {restore.step} and repeats all its steps"
+    group = _amend(group, good_step=restore.reached_step).say(now, EventReason.RESTORING, text)
+    return replace(group, best_step=restore.reached_step or None)
+
+
+def finish_rollback(group: Group) -> Group:
+    """Trust the nodes' memory again once all ranks train from the good state. Their agents have removed the newer snapshots."""
+    if not group.is_rolling_back or not group.stepping or group.generation <= group.protection.rollbacks[-1].generation:
+        return group
+    return _amend(group, good_step=group.protection.rollbacks[-1].good_step, is_done=True)
+
+
+def _amend(group: Group, good_step: int, is_done: bool = False) -> Group:
+    *earlier, newest = group.protection.rollbacks
+    return group.with_protection(rollbacks=(*earlier, replace(newest, good_step=good_step, is_done=is_done)))
