@@ -57,7 +57,7 @@ class Reason(StrEnum):
     CANNOT_START = "CannotStart"  # a node could not create the working directory, the runtime or the launcher, or its GPUs keep failing
     START_TIMEOUT = "StartTimeout"  # nodes did not respond, or were not ready, in time
     PROCESSES_STUCK = "ProcessesStuck"  # ranks survive SIGKILL
-    STORAGE_UNAVAILABLE = "StorageUnavailable"  # the checkpoint to start from cannot be read
+    STORAGE_UNAVAILABLE = "StorageUnavailable"  # the job waits, because its storage gives errors, hangs, is full or is not mounted
     NO_ROOM_FOR_CHECKPOINT = "NoRoomForCheckpoint"  # the checkpoint to start from does not fit into a node's shared memory
 
     # SUCCEEDED

@@ -22,7 +22,7 @@ from orchestrator.adapters.ray.monitor_client import monitors_of
 from orchestrator.adapters.storage.access import close_storage
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
-from orchestrator.adapters.storage.home import require_home
+from orchestrator.adapters.storage.home import require_home, require_marker
 from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.group_spec import Roots, bundle_url, roots
@@ -153,9 +153,9 @@ def assemble(
     ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer. ``closed``: see Service."""
     secrets = JobSecrets(store, FernetVault(keys))
     places = roots(storage)
-    bundles = Bundles(places.bundles)
+    bundles = Bundles(places.bundles, lambda: require_marker(store, storage))
     folder_of = places.folder_of
-    stored, costs = StoredCheckpoints(), costs or Costs(store, clock)
+    stored, costs = StoredCheckpoints(lambda: require_marker(store, storage)), costs or Costs(store, clock)
     inventory = Inventory(store, stored, folder_of)
     unix_users = ProjectUsers(store, places, uids)
     service = Service(

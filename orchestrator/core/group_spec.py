@@ -81,6 +81,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         resources=resources,
         bundle_url=None if spec.bundle is None else bundle_url(spec.bundle, roots),
         storage_url=storage_url(job.id, spec, roots),
+        owns_folder=job.started_at is not None or job.checkpoint_step is not None,
         names_storage=spec.checkpoint.storage is not None,
         checkpoint=_section(CheckpointPolicy, spec.checkpoint),
         restart=replace(_section(RestartPolicy, spec.restart), resume=resume),

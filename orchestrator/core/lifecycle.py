@@ -238,7 +238,10 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
         wanted = WHY_PAUSED
     if (reason := _why_suspending(d)) is Reason.TAKEN_DOWN:
         wanted = "`keepstep down` or an upgrade stops its cluster"
-    d.job_is(d.job.state, reason, _ending_text(f"{wanted}; saving its state and ending its ranks", seen))
+    if seen.report is not None and seen.report.waits_for_storage:
+        d.job_is(d.job.state, Reason.STORAGE_UNAVAILABLE, f"{wanted}; {seen.report.message}")
+    elif d.job.reason != Reason.STORAGE_UNAVAILABLE:  # it stays until the group has ended, see ``_outwaits_storage``
+        d.job_is(d.job.state, reason, _ending_text(f"{wanted}; saving its state and ending its ranks", seen))
     d.learn_attempt(reason=str(reason))
     if d.attempt.state is AttemptState.PLANNED and seen.presence is Presence.ABSENT:
         _remove(d, message="it had not started")
@@ -247,13 +250,21 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
     return True
 
 
+def _outwaits_storage(d: JobDecision) -> bool:
+    """Return whether a suspend has no deadline, because the job had to wait for its storage. Limits of cost and time still apply."""
+    limit = run_limit(d.job)
+    responds = d.job.unreachable_since is None or d.now - d.job.unreachable_since < FINAL_SAVE_S
+    return d.job.reason == Reason.STORAGE_UNAVAILABLE and responds and d.hold is None and (limit is None or d.now < limit)
+
+
 def _ending_text(text: str, seen: ObservedGroup) -> str:
     return f"{text}; {seen.away}" if seen.away is not None else text
 
 
 def _run_timeout(d: JobDecision, seen: ObservedGroup) -> bool:
     limit = run_limit(d.job)
-    if limit is None or (d.attempt.all_left and d.attempt.reason != Reason.RUN_TIMEOUT):
+    is_finishing = d.attempt.all_left and d.job.reason != Reason.STORAGE_UNAVAILABLE
+    if limit is None or (is_finishing and d.attempt.reason != Reason.RUN_TIMEOUT):
         return False
     if d.now < limit:
         d.look_again(limit)
@@ -313,6 +324,10 @@ def _follow(d: JobDecision, seen: ObservedGroup) -> bool:
     if seen.report is None:
         return False
     shown = STATE_OF_PHASE[seen.report.phase]
+    if seen.report.waits_for_storage:
+        state = JobState.RECOVERING if seen.report.phase is GroupPhase.RECOVERING else d.job.state
+        d.job_is(state, Reason.STORAGE_UNAVAILABLE, seen.report.message)
+        return True
     if shown is None:
         return True
     state, reason, text = shown
@@ -347,7 +362,7 @@ def _end(d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool, will_r
     responds = d.job.unreachable_since is None or d.now - d.job.unreachable_since < END_MARGIN_S
     saves = answered and (_suspending(d) or d.attempt.all_left or (save and responds))
     limit_s = grace_s + (FINAL_SAVE_S if saves else 0.0) + END_MARGIN_S if answered or _suspending(d) else NEVER_ANSWERED_S
-    left_s = limit_s - seen.view.in_state_s
+    left_s = END_MARGIN_S if will_resume and _outwaits_storage(d) else limit_s - seen.view.in_state_s
     if _is_over(d, seen.view):
         _remove(d, message="its group disappeared before it reported an outcome")
     elif left_s <= 0:

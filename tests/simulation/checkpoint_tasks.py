@@ -25,6 +25,7 @@ from workers.policy.checkpoint_actions import (
 )
 
 TAKES_S = 2.0  # at most
+AWAY = "storage is away"
 
 
 @dataclass
@@ -33,6 +34,7 @@ class Storage:
 
     commits: dict[str, dict[str, CheckpointRecord]] = field(default_factory=dict)
     full: set[str] = field(default_factory=set)  # jobs that cannot write
+    away_until: float = 0.0  # no node can use it
 
     def found(self, job_id: str) -> tuple[CheckpointFound, ...]:
         """Newest first."""
@@ -84,6 +86,8 @@ class SimTasks:
             case SaveCheckpoint(generation):
                 if generation != self.committing:
                     return Failed(task, "its generation has ended", unwanted=True)
+                if now < self.storage.away_until:
+                    return Failed(task, AWAY, storage_away=True)
                 is_full = self.dice.fault(0.1) or self.spec.job_id in self.storage.full
                 return Failed(task, "storage is full") if is_full else Saved(self._commit(task, now))
             case TryRestore():

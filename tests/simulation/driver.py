@@ -45,6 +45,7 @@ class Run:
     def __init__(self, seed: int, nodes: int | None = None, cuts_off: bool = False, rules: Rules | None = None) -> None:
         self.rules = rules or Rules("least_run_time" if seed % 4 == 1 else "fifo", min_run_s=[5.0, 300.0][seed % 5 == 0])
         self.dice, self.clock = Dice(seed), SimClock()
+        self.outages = Dice(seed + 10**6)  # of the storage
         self.storm = seed % 3 == 2  # mostly nodes fail, so that jobs live long enough to change them several times
         self.cluster = SimCluster(self.clock, self.dice, nodes=nodes or (5 if self.storm else self.dice.random.randint(1, 4)))
         self.cluster.cuts_off |= cuts_off or self.storm
@@ -196,6 +197,8 @@ class Run:
 
     def _accident(self) -> None:
         random, now, cluster = self.dice.random, self.clock.now(), self.cluster
+        if self.outages.fault(0.01):
+            cluster.storage.away_until = now + self.outages.random.choice([5, 70, 400])
         if self.dice.fault(0.03):
             cluster.silent_until = now + random.choice([1, 10, 90])
         if self.dice.fault(0.04):

@@ -9,9 +9,9 @@ from functools import partial
 
 from keepstep.protocol.verification import Verification
 from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, SimAgent, SimRank, lacks_old_ranks
-from tests.simulation.checkpoint_tasks import SimTasks, Storage
+from tests.simulation.checkpoint_tasks import AWAY, SimTasks, Storage
 from tests.simulation.clock import Dice
-from workers.contract.agent_messages import CheckpointFound, FetchStatus, OutputsResult
+from workers.contract.agent_messages import CheckpointFound, FetchStatus, OutputsResult, StorageStatus
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import FailureClass, GroupReport, NodePlace
 from workers.coordinator.shell import KEEPERS, FollowsState, Shell, patience
@@ -178,6 +178,7 @@ class SimGroup:
             self._saving = (self.shell.saved(now), self.shell.keepers) if unsaved else None
             if self.group.stage is Stage.ENDED and stage is not Stage.ENDED:
                 self.over_at = now
+                self._check_outage()
                 if any(incident.recovered_at and not incident.verification for incident in self.group.incidents):
                     self.violations.append(f"every recovery gets a verdict: {self.key}")
             self.tasks.committing = committing(self.group)
@@ -255,7 +256,7 @@ class SimGroup:
             case Launch(generation, restore, await_step):
                 self.catalog = None
                 for agent in reachable:
-                    if agent.may_launch(generation, now):
+                    if agent.may_launch(generation, now) and now >= self.storage.away_until:
                         self._check_launch(agent, action, spec, now)
                         agent.launch(generation, restore, await_step, [self.everyone[spec.neighbor(agent.index, s)] for s in (1, -1)], now)
                         ports = [self.everyone[index].inbox for index in spec.lineup]
@@ -273,7 +274,7 @@ class SimGroup:
                 if agent.answers or agent.ranks_ended_by is not None:
                     agent.released, agent.ranks = True, []
             case ReadCatalog():
-                self.catalog = self._listed()
+                self.catalog = self._listed() if now >= self.storage.away_until else None
             case StageCheckpoint(url):
                 for agent in reachable:
                     agent.staged[url] = None
@@ -319,6 +320,11 @@ class SimGroup:
         }
         self.violations += [f"{rule}: node {agent.index} of {self.key}, {launch}" for rule, holds in rules.items() if not holds]
 
+    def _check_outage(self) -> None:
+        end = self.group.end
+        if AWAY in (self.group.unsaved or "") and (end is None or end.will_resume):
+            self.violations.append(f"storage that is away costs no state: {self.key}")
+
     def _check_unpin(self, agent: SimAgent, steps: tuple[int, ...]) -> None:
         held = agent.restore.held_step if agent.restore else None
         if held is None or held not in steps or held != agent.pinned or not agent.living:
@@ -343,6 +349,8 @@ class SimGroup:
 
     def _seen(self, now: float) -> Observation:
         agents = tuple(agent.seen(now) for agent in self.agents)
+        if now < self.storage.away_until:
+            agents = tuple(replace(a, status=a.status and replace(a.status, storage=StorageStatus(AWAY, AWAY))) for a in agents)
         others = tuple(self.everyone[place.index].seen(now) for place in self.group.members[len(self.group.spec.nodes) :])
         released = frozenset(index for index, agent in self.everyone.items() if agent.released)
         tasks, stored = frozenset(self.tasks.running), OutputsResult(self.group.generation)

@@ -143,11 +143,17 @@ class Agent(Supervisor):
 
     @_handles(PrepareFiles)
     async def prepare_files(self, order: PrepareFiles) -> tuple[str, ...] | None:
+        if not await self._reaches_files():
+            return None
         if order.generation <= self.fenced or order.generation < self.ranks.generation or not self.ranks.ready:
             return None
         if self.ranks.remote_logs and self.spec.restart.resume is None:  # without a shared disk, no other node needs to wait
             return ()
         return await self.files.prepare(order, LAUNCH_WAIT_S)
+
+    async def _reaches_files(self) -> bool:
+        """A node that has run the job can restart it without an object store."""
+        return await (self._has_folder() if self.ranks.reports() else self.storage.reading.passes())
 
     @_handles(ReservePorts)
     async def reserve_ports(self, order: ReservePorts) -> list[str]:
@@ -166,6 +172,8 @@ class Agent(Supervisor):
     async def _equipped(self, order: LaunchOrder) -> bool:
         """Return whether this node has the job's files, kernels and GPUs. Call again if not."""
         generation = order.generation
+        if not (await self._reaches_files() and self._may_launch(order)):  # a stop may have come meanwhile
+            return False
         if await self.files.prepare(PrepareFiles(generation, order.restore.source != Source.NONE), LAUNCH_WAIT_S) is None:
             return False
         await self.kernels.prepare(generation)
@@ -240,6 +248,7 @@ class Agent(Supervisor):
             nodes = tuple(known[index] for index in self._adoption.lineup)
             if nodes != self.spec.nodes and not (self.ranks.living or self.stuck):
                 self.fetch.cancel()
+                self.storage.expects_owner |= order.owns_folder
                 await self.staging.clear()
                 self._adopt(replace(self.spec, nodes=nodes))
                 await self._survey()
@@ -259,6 +268,8 @@ class Agent(Supervisor):
     @_handles(TakeStacks)
     async def take_stacks(self, order: TakeStacks) -> AgentStatus:
         """Take Python stacks of all ranks on this node. They appear in ``stacks`` of the status."""
+        if self.storage.is_local:
+            self.storage.reading.start(for_verdict=True)
         await self.ranks.evidence.gather(order.asked_at, self.ranks.pids(), self.shm)
         self._changed()
         return self.status()

@@ -36,7 +36,7 @@ QUICK_S = 0.1  # the longest that a recovery from KeepStep's state waits for cop
 QUICK_OUTSIDE_S = 1.0  # in addition, if it has to search places outside the job's folder
 STALL_S = 20.0  # without progress, while ranks wait for their restart
 PATIENT_STALL_S = 120.0  # the same when no rank waits
-STORE_PAUSES_S = (1.0, 4.0, 15.0, 60.0)  # between attempts to store outputs; if all fail, the ranks have to run again
+STORE_PAUSES_S = (1.0, 4.0, 15.0, 60.0)  # between attempts to store files. If outputs still fail, the ranks have to run again
 
 
 class JobFiles:
@@ -59,6 +59,11 @@ class JobFiles:
         """Whether the end or the start of a generation has to wait for files."""
         prepares = any(kind == "prepare" and of > self._ranks.generation for kind, of in self._tasks)  # until the launch that follows
         return prepares or any(kind == "stop" and not task.done() for (kind, _), task in self._tasks.items())
+
+    @property
+    def is_retrying(self) -> bool:
+        """Whether the end of the group has to wait for files that storage has refused. A restart does not."""
+        return any(kind == "retry" and not task.done() for (kind, _), task in self._tasks.items())
 
     @property
     def doubtful_checkpoint(self) -> str | None:
@@ -96,6 +101,7 @@ class JobFiles:
         return self._ranks.index == self._ranks.spec.lineup[0]
 
     async def _prepare(self, order: PrepareFiles) -> tuple[str, ...] | None:
+        self._cancel(lambda kind, of: kind == "retry")  # the next generation copies what is left
         if self._mirror is not None and not await self._pull(self._mirror, order.generation):
             return None
         restart = RestartFiles(self._ranks, order, self._say)
@@ -177,6 +183,7 @@ class JobFiles:
         spec = self._ranks.spec
 
         def work(tick: Tick) -> None:
+            self._ranks.storage.require_mounted()
             if self._mirror is not None:
                 self._mirror.pull(tick, [f"work/{path}" for path in spec.outputs.values()])
                 if any(output.has_links or not output.files for output in list_outputs(spec, self._home).values()):
@@ -201,22 +208,32 @@ class JobFiles:
 
     async def _result(self, kind: str, generation: int, work: Callable[[Tick], object]) -> OutputsResult:
         async def attempts() -> OutputsResult:
-            for pause in (*STORE_PAUSES_S, None):
-                try:
-                    await self._watched(work, PATIENT_STALL_S)
-                    break
-                except BadOutput as error:
-                    return OutputsResult(generation, self._ranks.mask.text(str(error)), FailureClass.USER)
-                except Exception as error:  # storage libraries raise many types
-                    if pause is None:
-                        blame = FailureClass.DISK_FULL if isinstance(error, StorageFull) else FailureClass.INFRASTRUCTURE
-                        return OutputsResult(generation, self._ranks.mask.text(_described(error)), blame)
-                    await asyncio.sleep(pause)
+            try:
+                await self._retried(work)
+            except BadOutput as error:
+                return OutputsResult(generation, self._ranks.mask.text(str(error)), FailureClass.USER)
+            except Exception as error:  # storage libraries raise many types
+                blame = FailureClass.DISK_FULL if isinstance(error, StorageFull) else FailureClass.INFRASTRUCTURE
+                return OutputsResult(generation, self._ranks.mask.text(_described(error)), blame)
             return OutputsResult(generation)
 
         task = self._once(kind, generation, attempts)
         await asyncio.wait([task])  # it goes on if the coordinator dies
         return OutputsResult(generation, "the ranks were stopped") if task.cancelled() else task.result()
+
+    async def _retried(self, work: Callable[[Tick], object], *, outlasts_outage: bool = True) -> None:
+        """Try ``work`` again after each of STORE_PAUSES_S, then raise its error. ``outlasts_outage``: tries in an outage don't count."""
+        pauses, probe = list(STORE_PAUSES_S), self._ranks.storage.writing
+        while True:
+            try:
+                return await self._watched(work, PATIENT_STALL_S)
+            except Exception as error:
+                if outlasts_outage and not await probe.passes():
+                    await probe.wait_until_passed()
+                elif isinstance(error, BadOutput) or not pauses:
+                    raise
+                else:
+                    await asyncio.sleep(pauses.pop(0))
 
     async def _pull(self, mirror: Mirror, generation: int) -> bool:
         """A node that ran the last generation has its own files, so it may restart without storage. Any other one must wait."""
@@ -236,7 +253,13 @@ class JobFiles:
             return
         last = (self._attempt, self._ranks.generation) if self._ranks.reports() else None
         push = partial(self._mirror.push, last, killed=not self._ranks.all_succeeded)
-        await asyncio.gather(self._try("files", push, STALL_S), self._try("logs", self._upload_last_logs, STALL_S))
+        if not all(await asyncio.gather(self._try("files", push, STALL_S), self._try("logs", self._upload_last_logs, STALL_S))):
+            self._once("retry", self._ranks.generation, partial(self._retry_rest, push))
+
+    async def _retry_rest(self, push: Callable[[Tick], object]) -> None:
+        """The script's files may be its only state. Logs are not worth keeping GPUs through a long outage."""
+        logs = self._retried(self._upload_last_logs, outlasts_outage=False)
+        await asyncio.gather(self._retried(push), logs, return_exceptions=True)  # the first error was reported
 
     def _upload_last_logs(self, tick: Tick) -> None:
         assert self._logs is not None
@@ -260,11 +283,13 @@ class JobFiles:
             await asyncio.sleep(pause_s)
             await self._try(what, work, None)  # no limit, or threads would pile up behind one that hangs
 
-    async def _try(self, what: str, work: Callable[[Tick], object], stall_s: float | None) -> None:
+    async def _try(self, what: str, work: Callable[[Tick], object], stall_s: float | None) -> bool:
         try:
             await self._watched(work, stall_s)
         except Exception as error:
             self._say(f"a node cannot copy its newest {what} to storage. They are lost if the job leaves the node: {_described(error)}")
+            return False
+        return True
 
     async def _watched(self, work: Callable[[Tick], object], stall_s: float | None) -> None:
         """Run ``work`` in a thread. Raises TimeoutError after ``stall_s`` in which no work made progress; one may wait for another."""

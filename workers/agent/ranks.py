@@ -39,6 +39,7 @@ from workers.agent.rank_environment import expand_for_rank, launcher_environment
 from workers.agent.rank_reports import Window, urgent
 from workers.agent.rendezvous import RendezvousStores
 from workers.agent.restore_tester import RestoreTester
+from workers.agent.storage_probe import StorageProbes
 from workers.agent.tcp_ports import ReservedPorts
 from workers.agent.warm_launchers import WarmLauncher
 from workers.agent.watched_rank import WatchedRank
@@ -90,6 +91,7 @@ class Ranks:
         self.notes: list[tuple[int, EventReason, str]] = []
         self._reported_notes: frozenset[str] = frozenset()  # names of the ranks' notes
         self._changed = changed
+        self.storage = StorageProbes(spec, index, changed)
         self._interface = interface
         self._ranks: dict[int, WatchedRank] = {}
         self.variables: dict[int, dict[str, str]] = {}  # that each rank got at its newest start, in addition to the launcher's
@@ -272,6 +274,8 @@ class Ranks:
         if current is None or (current.report.pid not in (None, pid)):
             return
         current.record_exit(at, code, self._log_pump.drain(rank))
+        if code > 0 and not current.report.signaled_by_us:
+            self.storage.writing.start(for_verdict=True)
         self._read_notes()  # status pages are read only while ranks run
         remove_cgroup(self._drill_cgroup)
         self._changed()
@@ -498,6 +502,7 @@ class Ranks:
     def close(self) -> list[int]:
         """End the launcher and everything below it. Returns the pids that did not end."""
         self.restore_tester.end()
+        self.storage.close()
         self._link.close()
         left = self._end_leftovers()
         remove_cgroup(self._drill_cgroup)

@@ -54,7 +54,8 @@ class ShareWrite:
 class ShareWriter:
     """Writes the shares of one node."""
 
-    def __init__(self, spec: GroupSpec, index: int, shm: Path) -> None:
+    def __init__(self, spec: GroupSpec, index: int, shm: Path, require_mounted: Callable[[], None] = lambda: None) -> None:
+        self._require_mounted = require_mounted
         self._spec, self._index, self._shm = spec, index, shm
         self._writing: ShareWrite | None = None
         self._late_sketches: asyncio.Task[None] | None = None
@@ -75,7 +76,8 @@ class ShareWriter:
                 return shares
         self.stuck = [w for w in self.stuck if not w.done]
         if len(self.stuck) >= MAX_HANGING:
-            raise StateError(f"{len(self.stuck)} earlier writes still wait for {self._spec.storage_url}; KeepStep retries when it responds")
+            url = self._spec.storage_url
+            raise TimeoutError(f"{len(self.stuck)} earlier writes still wait for {url}; KeepStep retries when it responds")
         writing = self._writing = ShareWrite(order)
         writing.work = asyncio.create_task(in_thread(self._write, writing))
         return await self._wait_for(writing)
@@ -119,7 +121,13 @@ class ShareWriter:
 
     async def verify(self, url: str, files: Sequence[FileEntry]) -> CheckpointProblem | None:
         """Read files of a checkpoint back. Raises TimeoutError if too many earlier reads still wait for storage."""
-        return await asyncio.wrap_future(self._reads.begin(verify, url, files))
+        return await asyncio.wrap_future(self._reads.begin(self._verify, url, files))
+
+    def _verify(self, url: str, files: Sequence[FileEntry]) -> CheckpointProblem | None:
+        problem = verify(url, files)
+        if problem is not None:
+            self._require_mounted()  # or missing files would count as damage
+        return problem
 
     def abandon(self, step: int) -> None:
         if self._writing is not None and self._writing.progress.step == step:
@@ -131,11 +139,14 @@ class ShareWriter:
         nodes = [node for node in dict.fromkeys((self._index, *(repair.node for repair in repairs))) if spec.ranks_on(node)]
         checkpoint = (self._shm, spec.storage_url, order.step, spec.attempt, order.generation)
         try:
+            self._require_mounted()
             if any(repair.node != self._index for repair in repairs):
                 self._make_room(order.step)
             self._fetch(writing, [fetch for repair in repairs for fetch in repair.fetches])
             places = ((spec.positions[node], spec.training_nodes, spec.ranks_on(node)) for node in nodes)
-            return [write_share(*checkpoint, *place, writing.report_progress, order.is_base) for place in places]
+            shares = [write_share(*checkpoint, *place, writing.report_progress, order.is_base) for place in places]
+            self._require_mounted()  # it may have gone meanwhile
+            return shares
         finally:
             writing.done = True
 

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from keepstep.snapshot.format import parse_base_name
+from workers.agent.storage_probe import Probe
 from workers.checkpoint.catalog import problem_of, stage, staged_name, unstage
 from workers.checkpoint.sketches import deliver_sketches
 from workers.contract.agent_messages import CheckpointProblem, Unfit
@@ -19,7 +20,8 @@ SKETCHES_S = 10.0  # then the ranks start without them
 class Staging:
     """``answers``: checkpoint URL -> why it cannot be restored here, None if it is ready."""
 
-    def __init__(self, shm: Path, ranks: Sequence[int], world_size: int, limit_s: float) -> None:
+    def __init__(self, shm: Path, ranks: Sequence[int], world_size: int, limit_s: float, probe: Probe) -> None:
+        self._probe = probe
         self._shm, self._ranks, self._world_size, self._limit_s = shm, ranks, world_size, limit_s
         self._in_progress: set[str] = set()
         self.answers: dict[str, CheckpointProblem | None] = {}
@@ -36,7 +38,10 @@ class Staging:
         try:
             await self._free([other for other in self.answers if parse_base_name(other)])  # it was given up, and takes memory
             await self._deliver_sketches(url)
-            self.answers[url] = await in_thread(stage, *arguments, limit_s=self._limit_s)
+            problem = await in_thread(stage, *arguments, limit_s=self._limit_s)
+            if problem is not None and problem.why is Unfit.DAMAGED and not await self._probe.passes():
+                problem = CheckpointProblem(Unfit.UNREADABLE, str(self._probe.problem))
+            self.answers[url] = problem
         except TimeoutError as error:
             self.answers[url] = problem_of(error)
         finally:

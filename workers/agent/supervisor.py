@@ -122,13 +122,14 @@ class Supervisor:
             interface_of(address),
             secrets,
         )
+        self.storage = self.ranks.storage
         self.ranks.notes += [(0, EventReason.MEMORY_NOT_LIMITED, isolation.warning)] if isolation.warning else []
         if adopts and not spec.in_container:  # a container ends its own orphans, and its engine must live to remove it
             self.ranks.own_children = adopt_orphans()
         env = node_environment(os.environ) | {MARK: self.mark, "TMPDIR": str(self.tmp)}
         changed = functools.partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
         self.preparation = Preparation(spec, place.label, self.tmp, env, secrets.values, changed)
-        self.recorder = MetricRecorder(self.shm, spec.storage_url, spec.attempt, self.ranks.mask.text)
+        self.recorder = MetricRecorder(self.shm, spec.storage_url, spec.attempt, self.ranks.mask.text, self.storage.require_mounted)
         self.recorder.start()
         self.profiling = Profiling(self.ranks)
         self.execs = Execs(self.ranks)
@@ -167,8 +168,8 @@ class Supervisor:
         self.spec = self.ranks.spec = spec
         self.keeper.adopt(spec.nodes)
         self.survey = SnapshotSurvey(self.shm, self.ranks.numbers, spec.world_size, spec.first_generation - 2)
-        self.staging = Staging(self.shm, self.ranks.numbers, spec.world_size, spec.timeouts.start_s)
-        self.shares = ShareWriter(spec, self.index, self.shm)
+        self.staging = Staging(self.shm, self.ranks.numbers, spec.world_size, spec.timeouts.start_s, self.storage.reading)
+        self.shares = ShareWriter(spec, self.index, self.shm, self.storage.require_mounted)
         self.fetch = StateFetch(self.shm, self.index, spec, self._changed)
 
     def _changed(self) -> None:
@@ -178,6 +179,8 @@ class Supervisor:
     async def _prepare(self) -> None:
         """Prepare the node and start the launcher. Retry first, because errors of disks, storage and package indexes may be temporary."""
         for pause in () if self.problem else (*PREPARE_PAUSES_S, None):
+            if self.storage.expects_owner:
+                await self.storage.reading.wait_until_passed()
             try:
                 self._make_folders()
                 work = await in_thread(prepare, self.spec.storage_url, self.spec.job_id, self.spec.bundle_url, self.spec.outputs.values())
@@ -244,19 +247,25 @@ class Supervisor:
         if self.spec.success.files and self._missing is None and self.ranks.all_succeeded and self._work is not None:
             generation = self.ranks.generation
             missing_now = await asyncio.to_thread(missing, self._work, self.spec.success.files)
-            if self.ranks.generation == generation:
+            if (not missing_now or await self._has_folder()) and self.ranks.generation == generation:
                 self._missing = missing_now
                 self._changed()
         if self.keeper.behind and not self._closed:
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(self.keeper.write)
         if self._work is not None and not (self.ranks.launcher_lives or self.ranks.problem or self._closed):
+            if not await self._has_folder() or self._closed:
+                return
             try:
                 self._make_folders()
                 self.ranks.start_launcher(self._work)
             except OSError as error:
                 self.ranks.problem = f"cannot start its launcher: {error}"
                 self._changed()
+
+    async def _has_folder(self) -> bool:
+        """Return whether the working directory is usable. With an object store, it lies on the node."""
+        return not self.storage.is_local or await self.storage.reading.passes()
 
     def _drop_other_lineups(self) -> None:
         drop_other_lineups(self.shm, self.ranks.numbers, self.spec.world_size)
@@ -310,6 +319,8 @@ class Supervisor:
             quiet=self.ranks.quiet(),
             missing_files=self._missing,
             copying=self.files.copying,
+            retries_files=self.files.is_retrying,
+            storage=self.storage.status,
             doubtful_checkpoint=self.files.doubtful_checkpoint,
             stacks_of=self.ranks.evidence.asked_at,
             stacks=self.ranks.evidence.stacks,
@@ -344,6 +355,8 @@ class Supervisor:
         self._tasks.append(asyncio.create_task(quietly()))
 
     async def _stop(self, generation: int) -> None:
+        if self.storage.is_local and generation > self.fenced:
+            self.storage.reading.start()
         async with self._order:
             self.fenced = max(self.fenced, generation)
             if self.ranks.generation <= generation and (self.survey.generation < self.ranks.generation or self.ranks.living):

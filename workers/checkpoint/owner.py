@@ -2,6 +2,8 @@
 
 A folder belongs to one job forever. Attempt and generation only increase, and older ones can no longer commit. The file is written
 atomically; an unreadable one is ignored, because folder names also keep attempts apart.
+
+Once a job has claimed its folder, a folder without this file counts as a bare mount point.
 """
 
 from __future__ import annotations
@@ -26,6 +28,31 @@ class FolderOwner:
 
 class Fenced(StateError):
     """The folder belongs to a later attempt or generation, or to another job."""
+
+
+class NotMounted(OSError):
+    """The folder that a job has claimed is not there. Its only argument is the URL."""
+
+    def __str__(self) -> str:
+        remedy = "Mount it. If the folder was deleted, restore it or submit the job again. If only this file was, create it empty"
+        return f"{self.args[0]}/{OWNER} is missing, so the storage is probably not mounted. {remedy}"
+
+
+def has_owner(storage_url: str) -> bool:
+    """Return whether the file exists, whatever it holds. Raises OSError."""
+    try:
+        open_folder(storage_url).open(OWNER).close()  # NFS would answer a stat from its cache
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except StateError:  # the job has put something else there
+        pass
+    return True
+
+
+def require_mounted(storage_url: str, is_claimed: bool) -> None:
+    """Raises NotMounted, OSError."""
+    if is_claimed and not has_owner(storage_url):
+        raise NotMounted(storage_url)
 
 
 def read_owner(storage_url: str) -> FolderOwner | None:

@@ -160,6 +160,15 @@ class MergedVerdict:
 
 
 @dataclass(frozen=True)
+class StorageStatus:
+    """What a node's probes of the job's folder have found. ``is_probing``: a rank has failed or is silent, and the result is not in yet."""
+
+    read_problem: str | None = None
+    write_problem: str | None = None
+    is_probing: bool = False
+
+
+@dataclass(frozen=True)
 class AgentStatus:
     """The state of a node. ``version`` grows with each change within an incarnation."""
 
@@ -202,6 +211,8 @@ class AgentStatus:
     preparing: str = ""  # the long work that it does before it can get ready, or at which ``problem`` arose
     input_changed: bool = False  # ``problem`` is that the job's data is not that of its first start
     storage_refused: bool = False  # ``problem`` is that the job may not create its folder
+    storage: StorageStatus = StorageStatus()
+    retries_files: bool = False  # an object store has not accepted the last files or logs of its ended ranks yet
     doubtful_checkpoint: str | None = None  # fingerprint of the script's own, if the ranks start from one that may be half-written
     copying: bool = False  # the script's files or its logs are on their way to or from an object store
     error: ErrorReport | None = None  # the exception of a launcher or a store that is behind ``problem``

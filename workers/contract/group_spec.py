@@ -162,6 +162,7 @@ class GroupSpec:
     inputs: tuple[InputSpec, ...] = ()
     parent_url: str | None = None  # folder of the job that this one retries
     names_storage: bool = False  # the job has set ``checkpoint.storage``
+    owns_folder: bool = False  # the job has claimed its folder; see ``workers.checkpoint.owner``
     unix_user: UnixUser | None = None  # None: the user of Ray
     schema: int = SCHEMA
 

@@ -36,6 +36,7 @@ class Adopt(AgentOrder[AgentStatus]):
     stamp: tuple[int, int]
     lineup: tuple[int, ...]
     newcomers: tuple[NodePlace, ...]
+    owns_folder: bool = False  # see ``GroupSpec``; a spare may have started before the claim
 
 
 @dataclass(frozen=True)

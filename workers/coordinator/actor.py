@@ -232,7 +232,7 @@ class Coordinator:
     def _adoption(self) -> Adopt:
         spec = self.group.spec
         newcomers = tuple(place for place in spec.nodes if place.index not in self.spec.positions)
-        return Adopt((self.shell.term, self.shell.sequence), spec.lineup, newcomers)
+        return Adopt((self.shell.term, self.shell.sequence), spec.lineup, newcomers, spec.owns_folder)
 
     async def _launch(self, action: Launch) -> None:
         spec = self.group.spec

@@ -18,8 +18,9 @@ from ray.exceptions import RayActorError
 from keepstep.snapshot.format import NodeShare
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.catalog import committed, discard
-from workers.checkpoint.owner import FolderOwner, claim
+from workers.checkpoint.owner import FolderOwner, NotMounted, claim, require_mounted
 from workers.checkpoint.pinned import UnusableSnapshot
+from workers.checkpoint.storage import StorageFull, local_path
 from workers.checkpoint.writer import Abandoned, commit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord, SaveProgress
@@ -81,6 +82,7 @@ class Committer:
             if self._tidying is not None:  # it may remove the folder that this save writes
                 await asyncio.wait_for(asyncio.shield(self._tidying), STALL_S)
             await asyncio.wait_for(self.calls.settled(), STALL_S)
+            await self.require_mounted()
             await self.calls.make(claim, spec.storage_url, FolderOwner(spec.job_id, spec.attempt, generation), limit_s=STALL_S)
             # The previous coordinator may have committed it without reporting it.
             record = await self.calls.make(
@@ -88,6 +90,7 @@ class Committer:
             )
             if record is None:
                 shares = await self._shares(task)
+                await self.require_mounted()
                 whole = (spec.storage_url, spec.job_id, spec.attempt, generation, step, spec.world_size, shares, started, self.now())
                 record = await self.calls.make(commit.run, *whole, task.is_base, limit_s=STALL_S)
             self.report(Saved(record))
@@ -98,15 +101,20 @@ class Committer:
                 self._tidying = asyncio.create_task(self._tidy(task, commit))
             await asyncio.wait({self._tidying}, timeout=DISCARD_S)
 
+    async def require_mounted(self) -> None:
+        """Raises NotMounted, OSError."""
+        await self.calls.make(require_mounted, self.spec.storage_url, self.spec.owns_folder, limit_s=STALL_S)
+
     def _failure(self, task: SaveCheckpoint, error: BaseException) -> Failed:
         if isinstance(error, TimeoutError):
-            return Failed(task, str(error) or self._hung())
+            return Failed(task, str(error) or self._hung(), storage_away=True)
         if isinstance(error, UnusableSnapshot):
             return Failed(task, str(error), unusable=True)
         if isinstance(error, RayActorError | _AgentSilent):
             what = "stopped responding" if isinstance(error, _AgentSilent) else "died"
             return Failed(task, f"KeepStep's agent on a node {what} during the write", agent_died=True)
-        return Failed(task, _failure_text(error, self.spec.storage_url), unwanted=isinstance(error, Abandoned))
+        url = self.spec.storage_url
+        return Failed(task, _failure_text(error, url), unwanted=isinstance(error, Abandoned), storage_away=_is_from_storage(error, url))
 
     async def _tidy(self, task: SaveCheckpoint, given_up: _Commit) -> None:
         """Remove the files of an abandoned write once no thread uses them."""
@@ -153,9 +161,16 @@ class Committer:
         )
 
 
+def _is_from_storage(error: BaseException, storage_url: str) -> bool:
+    """The write is its own probe, because a small one would fit where a checkpoint does not. Clients of object stores raise any type."""
+    if isinstance(error, StateError):
+        return isinstance(error, StorageFull)
+    return isinstance(error, OSError) or local_path(storage_url) is None
+
+
 def _failure_text(error: BaseException, storage_url: str) -> str:
     """Describe a failed write: path, cause and remedy."""
-    if isinstance(error, StateError | RuntimeError):
+    if isinstance(error, StateError | RuntimeError | NotMounted):
         return str(error)
     if isinstance(error, OSError) and error.strerror:
         path = error.filename or storage_url

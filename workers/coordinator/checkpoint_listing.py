@@ -17,7 +17,7 @@ from keepstep.snapshot.format import age_key, parse_name
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.catalog import CheckpointRef, catalog, ever_committed, generation_in_storage, imported, mark_abandoned, sweep
 from workers.checkpoint.outcome import FINAL_OUTCOMES, read_outcome, write_outcome
-from workers.checkpoint.owner import Fenced, FolderOwner, claim
+from workers.checkpoint.owner import Fenced, FolderOwner, claim, require_mounted
 from workers.checkpoint.refusal import explain_refusal
 from workers.checkpoint.storage import local_path
 from workers.checkpoint.verification_files import find_base, mark_kept, remove_bases
@@ -72,7 +72,8 @@ class Listing:
         """List the checkpoints. Errors are kept in ``problem`` and ``refused``."""
         found, past, refused, problem, run_ended = None, -1, None, None, None
         try:
-            listed = await in_thread(read_catalog, self.spec, self.group().generation, self.group().protection, limit_s=READ_S)
+            spec = replace(self.spec, owns_folder=self.group().spec.owns_folder)
+            listed = await in_thread(read_catalog, spec, self.group().generation, self.group().protection, limit_s=READ_S)
             run_ended = await in_thread(read_outcome, self.spec.storage_url, self.spec.job_id, limit_s=READ_S)
             found, past = listed
         except Fenced as error:
@@ -98,6 +99,7 @@ class Listing:
             spec.job_id, spec.attempt, group.generation, group.outcome, Reason(group.reason), group.message, group.ended_at, sheet
         )
         try:
+            await in_thread(require_mounted, spec.storage_url, group.spec.owns_folder, limit_s=READ_S)
             await in_thread(write_outcome, self.spec.storage_url, ended, limit_s=READ_S)
         except Exception as error:
             _log.warning("the outcome could not be written to storage: %s", error)
@@ -110,6 +112,7 @@ def read_catalog(spec: GroupSpec, generation: int, protection: ProtectionState |
     lost: the incomplete ones then count as damaged, so that the job does not start from zero. Ignores checkpoints of other jobs, except the
     one that this job starts from. Raises Fenced, OSError.
     """
+    require_mounted(spec.storage_url, spec.owns_folder)
     past = generation_in_storage(spec.storage_url, spec.attempt)
     claim(spec.storage_url, FolderOwner(spec.job_id, spec.attempt, max(generation, past)))
     found = [_without_foreign(c, spec.job_id) for c in catalog(spec.storage_url)]
@@ -117,6 +120,7 @@ def read_catalog(spec: GroupSpec, generation: int, protection: ProtectionState |
     if whole or not ever_committed(spec.storage_url):
         sweep(spec.storage_url, spec.attempt, max(generation, past))
         found = [c for c in found if c.manifest or whole]  # next to complete ones, they are reported as skipped
+    require_mounted(spec.storage_url, is_claimed=True)  # it may have gone during the listing
     abandons = (protection or ProtectionState()).abandons
     if spec.origin is not None and all(c.abandoned or abandons(c.step, c.attempt, c.generation) for c in found):
         return found_in(read_origin(spec.origin)), past

@@ -99,6 +99,7 @@ class CheckpointTasks:
         if problem is not None and problem.why is not Unfit.DAMAGED:
             raise OSError(f"{task.url}: {problem}")
         seconds = time.monotonic() - begun
+        await self.committer.require_mounted()  # or missing files would count as damage
         if problem is not None or task.drilled:
             return BytesRead(task, None if problem is None else str(problem), seconds)
         found = await self._calls.make(catalog, self._spec.storage_url, limit_s=STALL_S)

@@ -73,7 +73,10 @@ class _Buffer:
 class MetricRecorder:
     """``mask`` hides secrets in a name."""
 
-    def __init__(self, shm: Path, storage_url: str, attempt: int, mask: Callable[[str], str]) -> None:
+    def __init__(
+        self, shm: Path, storage_url: str, attempt: int, mask: Callable[[str], str], require_mounted: Callable[[], None] = lambda: None
+    ) -> None:
+        self._require_mounted = require_mounted
         self._shm, self._url, self._attempt, self._mask = shm, storage_url, attempt, mask
         self.check = ResumeCheck()
         self._waiting: list[threading.Event] = []  # for the next flush
@@ -167,6 +170,7 @@ class MetricRecorder:
             values = values[: values[:, 0].searchsorted(values[-1, 0]) or MAX_POINTS]  # a step stays in one segment
         names = [self._mask(name).encode()[:MAX_NAME_BYTES].decode(errors="ignore") for name in buffer.names(buffer.header()[NAMES])]
         start, metrics = int(values[0, 0]) if freed else first_step, _by_name(names, values)
+        self._require_mounted()
         History(self._url).write(self._attempt, generation, start, metrics)
         self.check.add(generation, start, metrics)
         buffer.stored = freed + len(values)

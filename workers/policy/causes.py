@@ -12,6 +12,7 @@ class Cause(StrEnum):
     EARLY_EXIT = "early_exit"
     OOM_KILLED = "oom_killed"
     DISK_FULL = "disk_full"
+    STORAGE_UNAVAILABLE = "storage_unavailable"
     STALE_STATE = "stale_state"
     NON_FINITE = "non_finite"
     INCOMPLETE = "incomplete"

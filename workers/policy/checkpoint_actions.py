@@ -76,6 +76,7 @@ class Failed:
     unwanted: bool = False
     agent_died: bool = False
     unusable: bool = False
+    storage_away: bool = False  # it gave an error, hung, was full or was not mounted
 
 
 @dataclass(frozen=True)

@@ -13,6 +13,7 @@ from workers.policy.heartbeats import heartbeat_s
 
 LEAD_HEARTBEATS = 2  # request a step this far ahead: one for the age of the reports, one for the request to reach every rank
 RETRY_S, RETRY_MAX_S = 10.0, 600.0
+STORAGE_PAUSE_S, STORAGE_PAUSE_MAX_S = 1.0, 60.0
 
 
 def common_pin(statuses: Sequence[AgentStatus], world_size: int) -> tuple[int | None, set[int]]:
@@ -65,6 +66,20 @@ def step_ahead(ranks: Sequence[RankReport]) -> int:
 def pause(failures: int) -> float:
     """Return the seconds to wait for the next checkpoint after this many failures in a row."""
     return min(RETRY_S * 2.0 ** (min(failures, 10) - 1), RETRY_MAX_S) if failures else 0.0
+
+
+def storage_pause(waited_s: float) -> float:
+    """Return the seconds until a job that waits for its storage tries again."""
+    return min(max(STORAGE_PAUSE_S, waited_s / 4), STORAGE_PAUSE_MAX_S)
+
+
+def has_restart_cost_checkpoint(group: Group) -> bool:
+    """Return whether the last periodic checkpoint before the restored step is missing, and none was tried since the restart."""
+    restore, every = group.restore, group.spec.checkpoint.every_steps
+    if restore is None or restore.url is not None or not isinstance(every, int):
+        return False
+    due = restore.reached_step // every * every
+    return due > (group.checkpoint_step or group.spec.committed_step) and group.checkpointing.asked[0] < group.generation
 
 
 def interval(group: Group, now: float) -> float | None:

@@ -33,7 +33,7 @@ from workers.policy.checkpoint_actions import (
     Unpin,
 )
 from workers.policy.checkpoint_retention import to_prune
-from workers.policy.checkpoint_schedule import common_pin, pause, step_to_ask
+from workers.policy.checkpoint_schedule import common_pin, has_restart_cost_checkpoint, pause, step_to_ask, storage_pause
 from workers.policy.group import KEPT_RECORDS, Group, Observation, Stage
 from workers.policy.repeating import has_hold_cost_checkpoint, is_only_held
 
@@ -79,7 +79,7 @@ def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Acti
     if stale:
         return _missed(group, now, min(stale)), _unpin(stale)
     ranks = [r for s in statuses for r in s.ranks if not r.serves]
-    is_missed = group.checkpointing.missed or has_hold_cost_checkpoint(group)
+    is_missed = group.checkpointing.missed or has_hold_cost_checkpoint(group) or has_restart_cost_checkpoint(group)
     makes_up = is_missed and not any(s.pinned for s in statuses)  # a rank pins only one step at a time
     wanted = None if waits else step_to_ask(group, ranks, group.checkpointing.asked, now, makes_up)
     if wanted is None:
@@ -152,6 +152,8 @@ def _take_saved(group: Group, result: Saved, now: float) -> Follow:
     if result.late and group.outcome is None and committing(group) != record.generation:
         return group, (Prune((record.url,)),)
     group = _note(group, failures=0, retry_at=0.0, missed=False)
+    if group.storage_wait is not None and group.stage in COMMITS_IN:
+        group = replace(group, storage_wait=None, since=now)
     if any(c.url == record.url for c in group.checkpoints):
         return group, ()
     group = group.with_verification(differing_step=group.step_to_keep)  # forget a saved one before its record drops out
@@ -209,6 +211,9 @@ def _take_failure(group: Group, failed: Failed, now: float) -> Group:
             text = f"the newest state is saved, but its resume will not be verified, because step {step} is not: {failed.problem}"
             group = _note(group, base_generation=generation)
             return group if failed.unwanted else group.say(now, EventReason.ENDING, text)
+        case SaveCheckpoint(step=step, last=True) if failed.storage_away and group.may_wait_to_save and group.stage in COMMITS_IN:
+            waited_s = now - group.storage_wait.since if group.storage_wait else 0.0
+            return group.waiting_for_storage(now, f"step {step} is not saved yet: {failed.problem}", retry_at=now + storage_pause(waited_s))
         case SaveCheckpoint(generation, step, last):
             text = f"step {step}: {failed.problem}"
             group = _note(group, failed=(generation, step))

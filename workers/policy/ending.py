@@ -15,7 +15,18 @@ from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FollowUp, Outcome, RankReport
 from workers.policy.actions import StopRanks, TerminateRanks
 from workers.policy.final_checkpoint import AFTER_WAITING, FINAL_SAVE_S, save_last
-from workers.policy.group import AGENT_RETURN_S, REPEAT_S, Decision, Group, Observation, Stage, copying, gone_agents, ranks_of
+from workers.policy.group import (
+    AGENT_RETURN_S,
+    REPEAT_S,
+    Decision,
+    Group,
+    Observation,
+    Stage,
+    copying,
+    gone_agents,
+    ranks_of,
+    storage_problem,
+)
 from workers.policy.incidents import put
 
 ON_REQUEST = "ended on request"
@@ -32,7 +43,10 @@ def finish(group: Group, seen: Observation, now: float) -> Decision:
         return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
     if last is not None:
         message = f"all ranks exited with code 0, but the final checkpoint could not be written: {last}"
-        return close_group(_unsaved(group, now, last), now, Outcome.SUCCEEDED, Reason.COMPLETED, message)
+        outcome, reason = Outcome.SUCCEEDED, Reason.COMPLETED
+        if group.storage_wait is not None:  # the wait was cut short, so the last steps must run again
+            outcome, reason = (Outcome.STOPPED, Reason.STOPPED) if group.end else (Outcome.LOST, Reason.STORAGE_UNAVAILABLE)
+        return close_group(_unsaved(group, now, last), now, outcome, reason, message)
     checked = group.spec.success.steps or group.spec.success.files or group.spec.outputs
     if FRAMEWORKS[group.spec.framework].base and not group.reports_steps and not group.protection.has_stepped_down:
         group = group.say(now, EventReason.STATE_NOT_SAVED, NO_TRAINER.format(group.spec.framework))
@@ -132,11 +146,11 @@ def _report_unsaved(group: Group, ranks: tuple[RankReport, ...], now: float) -> 
     return group.say(now, EventReason.ENDING, text, first.rank)
 
 
-def lose_group(group: Group, now: float, reason: Reason, message: str) -> Decision:
+def lose_group(group: Group, now: float, reason: Reason, message: str, *, saves: bool = False) -> Decision:
     if group.recovery is not None:
         group = put(group, replace(group.recovery.incident, action=FollowUp.RELAUNCH, action_reason=message))
     cannot_start = reason in (Reason.CANNOT_START, Reason.START_TIMEOUT) and group.stage is not Stage.PLACING
-    saves = cannot_start or (reason in AFTER_WAITING and not group.first)  # otherwise storage has the newest state
+    saves |= cannot_start or (reason in AFTER_WAITING and not group.first)  # otherwise storage has the newest state
     return (give_up if saves else close_group)(group, now, Outcome.LOST, reason, message)
 
 
@@ -145,7 +159,20 @@ def close_group(group: Group, now: float, outcome: Outcome, reason: Reason, mess
     return Decision(group, (StopRanks(group.generation),), reason, now + REPEAT_S)
 
 
+def _keeps_files(group: Group, seen: Observation) -> bool:
+    """Return whether the group stays for files of the script that an object store has not accepted yet."""
+    request = seen.end or group.end
+    if (request is not None and not request.will_resume) or (group.roster.vacate is not None and group.roster.vacate.urgent):
+        return False
+    return any(a.status and a.status.retries_files and a.missing_since is None and not a.node_lost for a in seen.agents)
+
+
 def closing(group: Group, seen: Observation, now: float) -> Decision:
+    if _keeps_files(group, seen):
+        problem = storage_problem(group, seen, needs_writes=True)
+        waiting = group if problem is None else group.waiting_for_storage(now, problem)
+        return Decision(waiting, (StopRanks(group.generation),), "WaitingForStorage", now + REPEAT_S)
+    group = replace(group, storage_wait=None)
     gone = {a.index for a in gone_agents(seen, now)}
     present = [a for a in seen.agents if a.status is not None and a.index not in gone]
     patient = now - group.since <= AGENT_RETURN_S and group.unsaved is None  # else the final checkpoint has waited already

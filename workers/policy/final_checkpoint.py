@@ -20,6 +20,7 @@ from workers.policy.verification import repeat_base
 FINAL_SAVE_S = 900.0  # KeepStep gives up sooner if storage accepts no data
 AFTER_WAITING = (Reason.NODE_LOST, Reason.PROCESSES_STUCK)  # the group has already waited for its nodes when it ends for these
 GONE = "a node that held part of the final state is gone"
+NO_STORAGE = "a node that holds part of the final state cannot use the storage"
 STUCK = "processes that hold the final state survived SIGKILL"
 
 Next = tuple[Action, ...] | str | None
@@ -57,6 +58,8 @@ def _save_base(group: Group, seen: Observation) -> tuple[Action, ...] | None:
 
 def _save_newest(group: Group, seen: Observation, now: float) -> Next:
     absent = _absent(group, seen, now)
+    if not absent and group.reason == Reason.STORAGE_UNAVAILABLE:
+        absent = dict.fromkeys(nodes_without_storage(group, seen), NO_STORAGE)
     seen = replace(seen, agents=tuple(a for a in seen.agents if a.index not in absent))
     newest = without_storage(group, seen, group.checkpointing.last_unusable) if seen.agents else None  # leaving nodes do not write
     is_stored = newest is not None and newest.step <= (group.checkpoint_step or 0)
@@ -65,6 +68,8 @@ def _save_newest(group: Group, seen: Observation, now: float) -> Next:
         last = _write_kept(group, seen, newest)
     if last is None:
         last = _conclude(group, newest, absent) if newest is None or is_stored else _write(group, seen, newest, absent)
+    if isinstance(last, tuple) and group.storage_wait is not None and group.may_wait_to_save and not is_stored:
+        return last if now >= group.storage_wait.retry_at else ()
     if isinstance(last, tuple) and _is_overdue(group, seen, now):
         return _shortfall(group, absent) if is_stored else f"not written within {FINAL_SAVE_S:.0f} s"
     return last
@@ -82,6 +87,16 @@ def _absent(group: Group, seen: Observation, now: float) -> dict[int, str]:
     is_late = has_waited or now - group.since > AGENT_RETURN_S
     stuck = {a.index: STUCK for a in seen.agents if is_late and a.status and (a.status.stuck or (has_waited and not a.status.stopped))}
     return stuck | {a.index: GONE for a in gone_agents(seen, now) if is_late or a.node_lost}
+
+
+def nodes_without_storage(group: Group, seen: Observation) -> list[int]:
+    """Return the nodes whose probes fail, if the others can save the newest state without them."""
+    failing = {a.index for a in seen.agents if a.status and (a.status.storage.read_problem or a.status.storage.write_problem)}
+    if not 0 < len(failing) < len(seen.agents):
+        return []
+    newest = without_storage(group, seen)
+    of_others = without_storage(group, replace(seen, agents=tuple(a for a in seen.agents if a.index not in failing)))
+    return sorted(failing) if newest is not None and of_others is not None and of_others.step == newest.step else []
 
 
 def _prepare(group: Group, seen: Observation) -> tuple[Action, ...] | None:

@@ -101,6 +101,16 @@ class Recovery:
 
 
 @dataclass(frozen=True)
+class StorageWait:
+    """See ``workers.policy.storage_wait``. Times are Unix seconds."""
+
+    since: float
+    problem: str
+    needs_writes: bool = False  # before the ranks restart
+    retry_at: float = 0.0  # of the final checkpoint
+
+
+@dataclass(frozen=True)
 class RankRestart:
     """The open incident of a rank that restarts alone. Times are Unix seconds."""
 
@@ -218,6 +228,7 @@ class Group:
     restore: RestoreOrder | None = None
     excluded: tuple[CheckpointFound, ...] = ()  # damaged checkpoints that this attempt ignores
     away_since: float | None = None  # since when a listed checkpoint cannot be read
+    storage_wait: StorageWait | None = None
     unfetched: tuple[int, ...] = ()  # steps that could not be completed from the nodes' memory in this recovery
     checkpoints: tuple[CheckpointRecord, ...] = ()  # committed by this attempt, oldest first
     bypassed: CheckpointFound | None = None  # the newest checkpoint, if this attempt has begun with its base instead
@@ -245,6 +256,17 @@ class Group:
 
     def go(self, stage: Stage, now: float) -> Group:
         return replace(self, stage=stage, since=now, away_since=None)
+
+    def waiting_for_storage(self, now: float, problem: str, **changes: Any) -> Group:
+        """Begin or continue a wait. It keeps its first problem, so that the job's message does not change with each try."""
+        return replace(self, storage_wait=replace(self.storage_wait or StorageWait(now, problem), **changes))
+
+    @property
+    def may_wait_to_save(self) -> bool:
+        """Whether the final checkpoint is tried until storage accepts it. A job that should make room trains on instead."""
+        if self.end is not None:
+            return self.end.will_resume
+        return self.stage is Stage.FINISHING or self.outcome is not None or self.roster.vacate is None
 
     def with_roster(self, **changes: Any) -> Group:
         return replace(self, roster=replace(self.roster, **changes))
@@ -287,7 +309,7 @@ class Group:
 
     def close(self, now: float, outcome: Outcome, reason: Reason, message: str) -> Group:
         """Set the outcome. Remaining processes must still be stopped."""
-        return replace(self.go(Stage.CLOSING, now), outcome=outcome, reason=reason, message=message)
+        return replace(self.go(Stage.CLOSING, now), outcome=outcome, reason=reason, message=message, storage_wait=None)
 
     def checked(self, now: float, url: str, problem: str | None) -> Group:
         """Record the result of reading a checkpoint back; ``problem``: its damage."""
@@ -361,6 +383,9 @@ class Group:
     def shown(self) -> tuple[GroupPhase, str]:
         """(phase, message) for users."""
         first = self.first and self.recovery is None
+        if self.storage_wait is not None:
+            phase = GroupPhase.RUNNING if self.stage is Stage.TRAINING else SHOWN[self.stage][1]
+            return phase, f"waiting for storage: {self.storage_wait.problem}. The job keeps its state, and continues when the storage works"
         if self.backing_off:
             return GroupPhase.RECOVERING, "the same failure occurred again without a new step, so the next start is delayed"
         if self.stage == Stage.REPLACING and not self.roster.spares:
@@ -525,6 +550,15 @@ def all_stopped(seen: Observation) -> bool:
 def copying(seen: Observation) -> bool:
     """Return whether a node that responds is copying the script's files or logs."""
     return any(a.status and a.status.copying and a.missing_since is None and not a.node_lost for a in seen.agents)
+
+
+def storage_problem(group: Group, seen: Observation, *, needs_writes: bool) -> str | None:
+    """Return what the probe of a responding node has found."""
+    for status in (a.status for a in seen.agents if a.status and a.missing_since is None):
+        problem = status.storage.read_problem or (status.storage.write_problem if needs_writes else None)
+        if problem is not None:
+            return f"node {group.place(status.index).label} cannot use {group.spec.storage_url}: {problem}"
+    return None
 
 
 def ranks_of(group: Group, seen: Observation, serving: bool = False) -> tuple[RankReport, ...]:

@@ -5,11 +5,13 @@ The group stays in TRAINING meanwhile. So the loss of an agent or a node is a fa
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from workers.contract.messages import FailureClass
 from workers.policy.actions import StoreOutputs
 from workers.policy.causes import Cause
 from workers.policy.failing import fail
-from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn
+from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, storage_problem
 from workers.policy.verdict import Verdict
 
 
@@ -18,9 +20,14 @@ def await_outputs(group: Group, seen: Observation, now: float) -> Turn | None:
     if not group.spec.outputs:
         return None
     result = seen.outputs
+    problem = storage_problem(group, seen, needs_writes=True)
+    if group.storage_wait is not None and problem is None:
+        return replace(group, storage_wait=None)
     if result is None or result.generation != group.generation:
         if group.end is not None:
             return group.go(Stage.ENDING, now)
+        if problem is not None:
+            group = group.waiting_for_storage(now, problem)
         return Decision(group, (StoreOutputs(group.generation),), "StoringOutputs", now + REPEAT_S)
     if result.problem is None:
         return None

@@ -60,6 +60,7 @@ from workers.policy.restoring import locate, stage
 from workers.policy.rollback import finish_rollback
 from workers.policy.serving import needed, restart_after, tend_restarts
 from workers.policy.starting_over import remember_later_stage, remember_start
+from workers.policy.storage_wait import await_storage, blame_storage
 from workers.policy.vacating import save_and_vacate, started_small, too_few_nodes
 from workers.policy.verdict import failed, judge, judge_success, judge_unseen_files, only_secondary, secondary
 from workers.policy.verification import complete_incidents, is_needless_jump, judge_resume
@@ -103,7 +104,7 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
         return after_loss(group, seen, now)
     if group.stage in (Stage.WARMING, Stage.LAUNCHING, Stage.TRAINING) and (crash := launcher_crash(group, seen, now)):
         return not_ready(group, seen, now, crash) if group.stage is Stage.WARMING else fail(group, now, crash)
-    return _HANDLERS[group.stage](group, seen, now)
+    return await_storage(group, seen, now) or _HANDLERS[group.stage](group, seen, now)
 
 
 def _end_must_wait(group: Group, seen: Observation, now: float) -> bool:
@@ -209,7 +210,8 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
     if verdict is not None:
         if only_secondary(judged) and now < (until := _cause_known_at(seen, verdict.at)):
             return Decision(group, (), "WaitingForCulprit", until)
-        return restart_after(group, ranks, now, blame_checkpoint(verdict, seen, ranks, group.failures))
+        excused = blame_storage(group, seen, now, verdict)
+        return excused or restart_after(group, ranks, now, blame_checkpoint(verdict, seen, ranks, group.failures))
     all_exited = len(ranks) == group.spec.world_size and all(r.exit_code == 0 for r in ranks)
     if (
         started_small(group)
@@ -231,6 +233,8 @@ def _watch(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: 
         return ruined
     hang = check_hang(group, seen, ranks, now)
     if hang.verdict is not None:
+        if (excused := blame_storage(group, seen, now, hang.verdict)) is not None:
+            return excused
         return fail(hang.group, now, hang.verdict) if hang.all_ranks else restart_after(hang.group, ranks, now, hang.verdict)
     group = hang.group
     freed: tuple[Action, ...] = (Unstage(),) if any(a.status and a.status.staged for a in seen.agents) and has_served(group, ranks) else ()

@@ -163,6 +163,7 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
         group = group.say(now, EventReason.RESTORING, f"resuming from the checkpoint of step {restore.reached_step}{repeat}")
     group = replace(
         group.go(Stage.LAUNCHING, now),
+        spec=group.spec if group.spec.owns_folder else replace(group.spec, owns_folder=True),  # the listing has claimed it
         move=None,
         generation=newest_generation(group, seen) + 1,
         restore=restore,

@@ -34,9 +34,10 @@ class BundleTooLarge(BadBundle):
 
 
 class Bundles:
-    """The bundles in one folder or fsspec URL: ``<root>/<sha256>.zip``."""
+    """The bundles in one folder or fsspec URL: ``<root>/<sha256>.zip``. ``require_home``: see ``home.require_marker``."""
 
-    def __init__(self, root: str) -> None:
+    def __init__(self, root: str, require_home: Callable[[], None] = lambda: None) -> None:
+        self._require_home = require_home
         self._fs, self._root = fsspec.url_to_fs(root, use_listings_cache=False)
         self._folder = open_folder(root)
         self._changing = threading.Lock()  # keeps ``remove_older`` from removing a bundle that is being renewed
@@ -112,6 +113,7 @@ class Bundles:
 
     def _write(self, target: str, write: Callable[[str], object]) -> None:
         """Write a partial file, then rename it to ``target``, so that readers never see half a bundle."""
+        self._require_home()
         part = f"{target}.part-{uuid.uuid4().hex}"
         try:
             self._folder.make()

@@ -12,6 +12,7 @@ from orchestrator.errors import Unavailable
 from orchestrator.ports import Archive
 from workers.checkpoint import archive as archives
 from workers.checkpoint import catalog
+from workers.checkpoint.owner import require_mounted
 from workers.checkpoint.storage import local_path, open_folder, unusable
 from workers.checkpoint.verification_files import remove_bases
 from workers.contract.agent_messages import Unfit
@@ -25,9 +26,10 @@ T = TypeVar("T")
 
 
 class StoredCheckpoints:
-    """Every method raises Unavailable if storage does not respond or is busy."""
+    """Every method raises Unavailable if storage does not respond or is busy. ``require_home``: see ``home.require_marker``."""
 
-    def __init__(self) -> None:
+    def __init__(self, require_home: Callable[[], None] = lambda: None) -> None:
+        self._require_home = require_home
         self._changes = Calls(READERS)
         self._verifications = Calls(READERS)  # separate, because each takes minutes
         self._trials = Calls(READERS)  # separate, because every submit needs one
@@ -68,13 +70,14 @@ class StoredCheckpoints:
 
     def listed(self, url: str, *, expected: bool) -> dict[str, CheckpointRecord | None]:
         """Return the committed checkpoints in a job's folder by URL; None instead of a record: the manifest is unreadable. ``expected``:
-        raise Unavailable if the folder does not exist."""
+        raise Unavailable if the folder is not mounted."""
 
         def look() -> dict[str, CheckpointRecord | None]:
             deadline = time.monotonic() + LISTING_S  # otherwise, forged manifests could hold a reader for days
-            if expected and not open_folder(url).exists():
-                raise FileNotFoundError(f"{url} is missing, although the job has checkpoints there")
-            return {found.url: found.record for found in catalog.catalog(url, scan=True, deadline=deadline) if found.manifest}
+            records = {found.url: found.record for found in catalog.catalog(url, scan=True, deadline=deadline) if found.manifest}
+            if not records and not catalog.ever_committed(url):
+                require_mounted(url, is_claimed=expected)
+            return records
 
         return self._answer(look, self._listings, limit_s=LISTING_S)
 
@@ -102,6 +105,8 @@ class StoredCheckpoints:
 
         def left() -> bool:
             folder = open_folder(url)
+            if not folder.exists():
+                self._require_home()  # or the real folder would stay forever
             folder.remove_all()
             return folder.exists()
 

@@ -35,6 +35,13 @@ def require_files(store: SqlStore, url: str) -> None:
     require_home(store, url)
 
 
+def require_marker(store: SqlStore, url: str) -> None:
+    """Raise OSError if ``url`` has lost its marker, as a bare mount point has."""
+    mark = store.installation()
+    if store.storage() == url and not _marked(url, mark):
+        raise OSError(f"{url} is probably not mounted. Mount it. If its files were deleted, create an empty file {url}/{MARKS}/{mark}")
+
+
 def _adopt(store: SqlStore, url: str) -> None:
     """Mark ``url`` as this database's storage. If it is unavailable, the next start tries again."""
     try:

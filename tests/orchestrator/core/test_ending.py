@@ -143,3 +143,17 @@ def test_a_cancelled_or_failed_job_names_the_steps_that_it_did_not_save(facts: d
     assert step.job.message == f"cancelled; all its processes have ended{remark}"
     failed = attempt(A.REMOVING, outcome=Outcome.FAILED, reason="UserError", message="a typo")
     assert look(job(S.RUNNING, **facts), failed, ABSENT, removed=True).job.message == f"a typo{remark}"
+
+
+@pytest.mark.parametrize(
+    ("facts", "state"),
+    [
+        pytest.param(SUSPEND, A.ENDING, id="suspend"),
+        pytest.param(SUSPEND | {"unreachable_since": NOW - FINAL_SAVE_S}, A.REMOVING, id="silent for long"),
+        pytest.param(SUSPEND | {"spec": spec(timeouts={"run_hours": 1}), "started_at": NOW - 7200}, A.REMOVING, id="its time is over"),
+        pytest.param(CANCEL, A.REMOVING, id="cancel"),
+    ],
+)
+def test_only_a_suspend_waits_for_storage_without_a_deadline(facts: dict[str, Any], state: A) -> None:
+    step = look(replace(running(), reason="StorageUnavailable", **facts), HALFWAY, replace(SILENT, in_state_s=7200.0))
+    assert step.attempt.state is state

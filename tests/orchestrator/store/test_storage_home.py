@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import shutil
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.storage.home import require_home
+from orchestrator.adapters.storage.bundles import Bundles
+from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
+from orchestrator.adapters.storage.home import require_home, require_marker
 from orchestrator.core.actions import JobStep
 from orchestrator.core.states import JobState
+from orchestrator.errors import Unavailable
 from tests.orchestrator.store.values import FENCE, checkpoint, new_job, submitted
 from workers.contract.messages import Origin
 
@@ -65,3 +69,17 @@ def test_where_all_jobs_have_ended_another_storage_is_taken_and_the_first_one_ag
         store.save_step(JobStep(replace(job, state=JobState.FAILED), None, checkpoints=(made,)), FENCE)
     require_home(store, first)
     assert [store.checkpoints(new_job(n).id, 9, None)[0][0].url.startswith(place) for n, place in enumerate((first, second))] == [True] * 2
+
+
+def test_a_bare_mount_point_takes_no_bundle_and_confirms_no_deletion(store: SqlStore, tmp_path: Path) -> None:
+    home = tmp_path / "mount"
+    require_home(store, str(home))
+    require = partial(require_marker, store, str(home))
+    StoredCheckpoints(require).remove_folder(f"{home}/jobs/job-x")
+    home.rename(tmp_path / "away")
+    home.mkdir()
+    with pytest.raises(Unavailable, match="not mounted"):
+        StoredCheckpoints(require).remove_folder(f"{home}/jobs/job-x")
+    with pytest.raises(OSError, match="not mounted"):
+        Bundles(f"{home}/bundles", require).store("0" * 64, Path(__file__))
+    assert not any(home.iterdir())

@@ -1,0 +1,40 @@
+"""An outage of the storage that outlasts every deadline of the server and the coordinator."""
+
+from __future__ import annotations
+
+import pytest
+
+from orchestrator.core.states import JobState
+from tests.simulation.driver import Run
+from tests.simulation.scenarios import run as run  # a fixture
+from tests.simulation.scenarios import training, until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(("meanwhile", "then"), [("kill", "RUNNING"), ("bug", "RUNNING"), ("suspend", "SUSPENDED"), ("bug", "CANCELLED")])
+def test_a_job_keeps_its_state_through_a_long_outage(run: Run, meanwhile: str, then: str) -> None:
+    group, job_id = training(run, nodes=2), run.jobs[0]
+    run.cluster.storage.away_until = run.clock.now() + 1300
+    if meanwhile == "suspend":
+        run.service.suspend(job_id)
+    else:
+        group.rank_fails(meanwhile, run.clock.now())
+    until(run, lambda: run.job(job_id).reason == "StorageUnavailable")
+    step, events = run.job(job_id).best_step, group.group.events
+    for _ in range(20):
+        run.clock.at += 59
+        until(run, lambda: True)
+    assert "waiting for storage: " in run.job(job_id).message
+    assert group.group.events == events
+    if then == "CANCELLED":
+        run.service.cancel(job_id, None)
+    until(run, lambda: run.job(job_id).state is JobState(then))
+    job = run.job(job_id)
+    assert (job.attempt, len(job.failures)) == (1, meanwhile == "kill")
+    if then == "CANCELLED":
+        assert "so a retry repeats" in job.message
+    elif then == "SUSPENDED":
+        assert job.checkpoint_step == step
+    else:
+        assert [incident.lost_steps for incident in group.group.incidents] == [0]

@@ -1,0 +1,148 @@
+"""Storage that is away costs neither the job, nor its state, nor its budget."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from orchestrator.core.nodes.suspects import gives_strike
+from tests.workers.make import (
+    END,
+    GENERATION,
+    KILLED,
+    MEMORY_40,
+    NOW,
+    RAISED,
+    SAVE,
+    STORAGE_30,
+    TRAINS,
+    committed,
+    group,
+    held,
+    look,
+    rank,
+    ranks_seen,
+    recovery,
+    short,
+    spec,
+    status,
+)
+from workers.contract.agent_messages import Copy, StorageStatus
+from workers.contract.messages import FailureClass, Outcome, RankReport
+from workers.policy.causes import Cause
+from workers.policy.checkpoint_actions import CheckpointState, Failed, RequestCheckpoint
+from workers.policy.checkpoint_schedule import storage_pause
+from workers.policy.group import Observation, Stage, StorageWait
+from workers.policy.restart import decide_group
+from workers.policy.storage_wait import FREE_NODES_S, blame_storage
+from workers.policy.verdict import Verdict
+
+FINE, AWAY, FULL, PROBING = StorageStatus(), StorageStatus("I/O error"), StorageStatus(None, "full"), StorageStatus(is_probing=True)
+DAY = 86_400.0
+LONG = StorageWait(NOW - FREE_NODES_S - 1, "I/O error")
+SUSPEND, CANCEL = replace(END, save=True, will_resume=True), replace(END, save=True)
+REFUSED = (Failed(SAVE[0], "full", storage_away=True),)
+
+
+def stopped(storage: StorageStatus = FINE, **changes: Any) -> Observation:
+    return look(*(status(i, holdings=(held(i, 40),), storage=storage) for i in (0, 1)), **changes)
+
+
+@pytest.mark.parametrize(
+    ("failed", "storage", "causes", "charges"),
+    [
+        (RAISED, AWAY, ["storage_unavailable"], 0),
+        (RAISED, FULL, ["storage_unavailable"], 0),
+        (RAISED, PROBING, [], 0),
+        (RAISED, FINE, ["exception"], 1),
+        (KILLED, PROBING, ["signal"], 1),
+        (KILLED, AWAY, ["signal"], 1),
+    ],
+)
+def test_the_probe_decides_whose_error_it_is(failed: RankReport, storage: StorageStatus, causes: list[str], charges: int) -> None:
+    after = decide_group(TRAINS, look(status(0, rank(0)), status(1, failed, storage=storage)), NOW).group
+    assert ([incident.cause for incident in after.incidents], len(after.failures)) == (causes, charges)
+    assert not any(map(gives_strike, after.incidents))
+
+
+@pytest.mark.parametrize(("storage", "is_excused"), [(AWAY, True), (FULL, False), (FINE, False)])
+def test_only_unreadable_storage_explains_a_hang(storage: StorageStatus, is_excused: bool) -> None:
+    hang = Verdict(FailureClass.INFRASTRUCTURE, Cause.HANG, 1, "hangs", "hang", NOW)
+    assert (blame_storage(TRAINS, stopped(storage), NOW, hang) is not None) is is_excused
+
+
+@pytest.mark.parametrize(
+    ("stage", "facts", "storage", "reason"),
+    [
+        pytest.param(Stage.STOPPING, {}, AWAY, "WaitingForStorage", id="unreadable"),
+        pytest.param(Stage.LAUNCHING, {}, AWAY, "WaitingForStorage", id="found at the launch"),
+        pytest.param(Stage.WARMING, {}, AWAY, "WaitingForStorage", id="found by a new agent"),
+        pytest.param(Stage.STOPPING, {}, FULL, "Launching", id="full, and the script did not mind"),
+        pytest.param(Stage.STOPPING, {"storage_wait": replace(LONG, needs_writes=True)}, FULL, "WaitingForStorage", id="it did"),
+        pytest.param(Stage.STOPPING, {"storage_wait": LONG}, FINE, "Launching", id="back"),
+        pytest.param(Stage.STOPPING, {"storage_wait": LONG, "checkpoints": (committed(30),)}, AWAY, "WaitingForStorage", id="unsaved"),
+        pytest.param(Stage.STOPPING, {"storage_wait": LONG, "checkpoints": (committed(40),)}, AWAY, "StorageUnavailable", id="saved"),
+        pytest.param(Stage.STOPPING, {"checkpoints": (committed(40),)}, AWAY, "WaitingForStorage", id="saved, but the wait is short"),
+    ],
+)
+def test_a_restart_during_an_outage(stage: Stage, facts: dict[str, Any], storage: StorageStatus, reason: str) -> None:
+    decision = decide_group(group(stage, NOW - DAY, recovery=recovery(), started_at=NOW - DAY, **facts), stopped(storage), NOW)
+    assert (decision.reason, decision.group.failures) == (reason, ())
+    assert decision.group.shown[1].startswith("waiting for storage: ") is (reason == "WaitingForStorage")
+
+
+@pytest.mark.parametrize("has_copy", [True, False])
+def test_a_node_that_alone_lacks_the_storage_is_left_if_the_others_can_save(has_copy: bool) -> None:
+    copies = (Copy(1, 40, False, 2),) if has_copy else ()
+    seen = look(status(0, holdings=(held(0, 40),), copies=copies), status(1, holdings=(held(1, 40),), storage=AWAY))
+    first = decide_group(group(Stage.STOPPING, storage_wait=LONG, started_at=NOW - DAY), seen, NOW)
+    assert [action.absent for action in decide_group(first.group, seen, NOW).actions] == ([{1}] if has_copy else [])
+
+
+@pytest.mark.parametrize(
+    ("stage", "facts", "cut_short"),
+    [
+        (Stage.FINISHING, {}, Outcome.STOPPED),
+        (Stage.SAVING, {"end": SUSPEND}, Outcome.STOPPED),
+        (Stage.SAVING, {"outcome": Outcome.LOST, "reason": "NodeLost"}, Outcome.LOST),
+        (Stage.SAVING, {"outcome": Outcome.FAILED, "reason": "UserError"}, Outcome.FAILED),
+    ],
+)
+def test_the_final_checkpoint_is_tried_until_a_cancel(stage: Stage, facts: dict[str, Any], cut_short: Outcome) -> None:
+    waits = decide_group(group(stage, **facts), stopped(results=REFUSED), NOW)
+    assert short(waits) == (stage, (), "WritingFinalCheckpoint")
+    again = decide_group(waits.group, stopped(), NOW + DAY)
+    assert (again.actions, again.group.events) == (SAVE, ())
+    last_try = decide_group(waits.group, stopped(end=CANCEL), NOW)
+    assert last_try.actions == SAVE
+    after = decide_group(last_try.group, stopped(end=CANCEL, results=REFUSED), NOW).group
+    assert (after.stage, after.outcome, after.unsaved) == (Stage.CLOSING, cut_short, "step 40: full")
+
+
+@pytest.mark.parametrize(("end", "stage"), [(None, Stage.CLOSING), (SUSPEND, Stage.CLOSING), (CANCEL, Stage.ENDED)])
+def test_a_group_stays_for_files_that_an_object_store_lacks(end: Any, stage: Stage) -> None:
+    seen = look(status(0), status(1, retries_files=True, storage=FULL), end=end)
+    assert decide_group(group(Stage.CLOSING, NOW - DAY, outcome=Outcome.SUCCEEDED), seen, NOW).group.stage is stage
+
+
+def test_pauses_grow_to_a_minute() -> None:
+    assert [storage_pause(waited_s) for waited_s in (0, 20, 100, DAY)] == [1, 5, 25, 60]
+
+
+@pytest.mark.parametrize(
+    ("every_steps", "facts", "asks"),
+    [
+        pytest.param(30, {}, True, id="step 30 is missing"),
+        pytest.param(30, {"restore": STORAGE_30}, False, id="it was restored"),
+        pytest.param(30, {"bypassed": committed(30)}, False, id="it is stored"),
+        pytest.param(30, {"checkpointing": CheckpointState(asked=(GENERATION, 39))}, False, id="once for each restart"),
+        pytest.param(21, {}, False, id="the next one comes as soon"),
+        pytest.param(100, {}, False, id="none was due"),
+    ],
+)
+def test_an_interrupted_checkpoint_is_made_up_for(every_steps: int, facts: dict[str, Any], asks: bool) -> None:
+    restarted = replace(TRAINS, spec=spec(every_steps=every_steps), **{"restore": MEMORY_40} | facts)
+    actions = decide_group(restarted, ranks_seen(rank(0), rank(1)), NOW).actions
+    assert any(isinstance(action, RequestCheckpoint) for action in actions) is asks

@@ -1,0 +1,114 @@
+"""Finds out whether this node can use the job's folder, by trying it. ``workers.policy.storage_wait`` decides what follows.
+
+Probes run at starts, stops and failures, never while all ranks train. One that fails repeats itself until it passes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable
+
+from workers.checkpoint.owner import NotMounted, has_owner
+from workers.checkpoint.storage import StorageFull, Untrusted, local_path, open_folder
+from workers.contract.agent_messages import StorageStatus
+from workers.contract.group_spec import GroupSpec
+from workers.policy.checkpoint_schedule import storage_pause
+from workers.system.background import Calls
+from workers.system.disks import describe_full_disks
+
+ANSWER_S = 20.0
+MAX_HANGING = 8  # tries of one probe that still wait for storage
+PROBE_BYTES = 8192  # too many for an inode to hold
+
+
+class Probe:
+    """``problem``: why the newest try of ``test`` has failed. ``is_awaited``: the verdict on a rank depends on the running try."""
+
+    def __init__(self, test: Callable[[], None], changed: Callable[[], None]) -> None:
+        self._test, self._changed = test, changed
+        self._calls = Calls(MAX_HANGING)
+        self._task: asyncio.Task[None] | None = None
+        self._answered = asyncio.Event()
+        self.problem: str | None = None
+        self.is_awaited = False
+
+    def start(self, *, for_verdict: bool = False) -> asyncio.Task[None]:
+        """Return the task, which ends when a try passes."""
+        self.is_awaited |= for_verdict and self.problem is None
+        if self._task is None or self._task.done():
+            self._answered.clear()
+            self._task = asyncio.create_task(self._repeat())
+        return self._task
+
+    async def passes(self) -> bool:
+        self.start()
+        await self._answered.wait()
+        return self.problem is None
+
+    async def wait_until_passed(self) -> None:
+        await asyncio.shield(self.start())
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+        self._answered.set()
+
+    async def _repeat(self) -> None:
+        begun = time.monotonic()
+        while True:
+            problem = await self._try()
+            if self.is_awaited or problem != self.problem:
+                self.problem, self.is_awaited = problem, False
+                self._changed()
+            self._answered.set()
+            if problem is None:
+                return
+            await asyncio.sleep(storage_pause(time.monotonic() - begun))
+
+    async def _try(self) -> str | None:
+        try:
+            await self._calls.make(self._test, limit_s=ANSWER_S)
+        except TimeoutError:
+            return f"it did not respond within {ANSWER_S:.0f} s"
+        except (Untrusted, IsADirectoryError):  # the job has put something in the way, and the storage works
+            return None
+        except Exception as error:  # storage libraries raise many types
+            return getattr(error, "strerror", None) or str(error) or type(error).__name__
+        return None
+
+
+class StorageProbes:
+    """``expects_owner``: the job has claimed its folder, so one without an owner record is not the real one."""
+
+    def __init__(self, spec: GroupSpec, index: int, changed: Callable[[], None]) -> None:
+        self._url, self._name = spec.storage_url, f".probe-{index}"
+        self.expects_owner = spec.owns_folder
+        self.is_local = local_path(spec.storage_url) is not None  # then ranks run inside it
+        self.reading, self.writing = Probe(self.require_mounted, changed), Probe(self._write, changed)
+
+    @property
+    def status(self) -> StorageStatus:
+        return StorageStatus(self.reading.problem, self.writing.problem, self.reading.is_awaited or self.writing.is_awaited)
+
+    def require_mounted(self) -> None:
+        """Raise NotMounted or the errors of storage. It blocks, so call it in a thread."""
+        if has_owner(self._url):
+            self.expects_owner = True
+        elif self.expects_owner:
+            raise NotMounted(self._url)
+
+    def _write(self) -> None:
+        self.require_mounted()
+        path = local_path(self._url)
+        if path is not None and (usage := describe_full_disks([str(path)])):
+            raise StorageFull(f"the disk is full: {usage}")
+        if self.expects_owner:  # else there may be no folder yet
+            folder = open_folder(self._url)
+            folder.write(self._name, [os.urandom(PROBE_BYTES)], make_folder=False)
+            folder.remove(self._name)
+
+    def close(self) -> None:
+        self.reading.close()
+        self.writing.close()
