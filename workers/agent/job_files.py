@@ -18,6 +18,7 @@ from typing import Any
 from keepstep.reasons import EventReason
 from workers.agent.ranks import Ranks
 from workers.agent.restart_files import RestartFiles
+from workers.checkpoint.owner import NotMounted
 from workers.checkpoint.storage import StorageFull
 from workers.contract.agent_messages import OutputsResult
 from workers.contract.messages import FailureClass
@@ -162,6 +163,8 @@ class JobFiles:
     async def _try_keeping(self, work: Callable[[Tick], object], stall_s: float | None) -> None:
         try:
             await self._watched(work, stall_s)
+        except NotMounted:  # so the script cannot overwrite anything either
+            pass
         except Exception as error:
             self._say(f"KeepStep cannot keep copies of the script's files, so they are lost if it overwrites them: {_outlined(error)}")
 
@@ -183,7 +186,6 @@ class JobFiles:
         spec = self._ranks.spec
 
         def work(tick: Tick) -> None:
-            self._ranks.storage.require_mounted()
             if self._mirror is not None:
                 self._mirror.pull(tick, [f"work/{path}" for path in spec.outputs.values()])
                 if any(output.has_links or not output.files for output in list_outputs(spec, self._home).values()):
@@ -300,7 +302,12 @@ class JobFiles:
                 raise InterruptedError("the copy was cancelled")
             self._progress_at = time.monotonic()
 
-        call = asyncio.wrap_future(start_thread(work, tick))
+        def work_if_mounted() -> None:
+            if self._mirror is None:
+                self._ranks.storage.require_mounted()
+            work(tick)
+
+        call = asyncio.wrap_future(start_thread(work_if_mounted))
         try:
             while not (await asyncio.wait([call], timeout=1.0))[0]:
                 if stall_s is not None and time.monotonic() - max(started, self._progress_at) > stall_s:

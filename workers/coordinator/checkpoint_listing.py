@@ -64,9 +64,13 @@ class Listing:
             self._mark(mark_abandoned, rollback)
 
     def _mark(self, write_mark: Callable[[str, Any], None], subject: int | Rollback) -> None:
+        def write_if_mounted() -> None:
+            require_mounted(self.spec.storage_url, self.group().spec.owns_folder)
+            write_mark(self.spec.storage_url, subject)
+
         write = self._marks.get(subject)
         if write is None or (write.done() and write.exception()):
-            self._marks[subject] = start_thread(write_mark, self.spec.storage_url, subject)
+            self._marks[subject] = start_thread(write_if_mounted)
 
     async def read(self, asked_at: float) -> None:
         """List the checkpoints. Errors are kept in ``problem`` and ``refused``."""
