@@ -69,8 +69,8 @@ class Reason(StrEnum):
     NON_FINITE = "NonFinite"  # metrics stayed NaN or infinite
     INTERNAL_ERROR = "InternalError"  # KeepStep's own code crashed. The incident has the traceback
     PROTECTION_TOO_LOW = "ProtectionTooLow"  # the job would train with less than `restart.min_protection`
-    NO_PROGRESS = "NoProgress"  # the same failure repeats and no new step is reached
-    BUDGET_SPENT = "BudgetSpent"  # too many failures of one class within the time window
+    NO_PROGRESS = "NoProgress"  # the script keeps crashing or hanging without a new step. For a lost attempt: any failure repeats
+    BUDGET_SPENT = "BudgetSpent"  # too often out of memory without a new step. For a lost attempt: another budget is spent
     NO_VALID_CHECKPOINT = "NoValidCheckpoint"  # checkpoints exist, but none can be restored
     UNSUITED_CHECKPOINT = "UnsuitedCheckpoint"  # the newest one needs another number of ranks or a newer KeepStep
     STORAGE_REFUSED = "StorageRefused"  # the storage folder belongs to another job, or the job may not write it

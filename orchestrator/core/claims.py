@@ -51,3 +51,4 @@ class Turn:
     lineup: tuple[int, int] = (0, 0)  # number and hash of those nodes
     stays_until: float | None = None  # it could not make room, and is not asked again before this
     held_since: float | None = None  # while it has a hold, but still runs
+    retry_at: float | None = None  # it keeps losing attempts, and stays out of the queue until then

@@ -21,7 +21,7 @@ from orchestrator.core.actions import EndGroup, JobStep, RemoveGroup
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.group_spec import Roots, creation, group_spec
 from orchestrator.core.holds import PAUSE_WITHIN_S, Hold, at_rung
-from orchestrator.core.lost_attempts import ON_PURPOSE, REQUEUED, gained, give_up, lose
+from orchestrator.core.lost_attempts import ON_PURPOSE, REQUEUED, gained, lose, relaunch
 from orchestrator.core.missing_files import explained
 from orchestrator.core.model import Attempt, GroupView, Job, Presence
 from orchestrator.core.reports import learn, tell_problem
@@ -422,9 +422,6 @@ def _settle(d: JobDecision) -> None:
         )
     elif attempt.outcome is Outcome.FAILED or attempt.reason == Reason.RUN_TIMEOUT:
         d.job_is(JobState.FAILED, attempt.reason, attempt.message + unsaved_remark(job, attempt), ended_at=attempt.ended_at)
-    elif attempt.outcome in (Outcome.LOST, None) and (verdict := give_up(job, attempt, d.now)) is not None:
-        # Without an outcome, the group may have spent the budget and disappeared before it could report that.
-        d.job_is(JobState.FAILED, verdict[0], verdict[1] + unsaved_remark(job, attempt), ended_at=attempt.ended_at)
     elif job.is_paused_by_verification:
         suspend(d, f"suspended, because {WHY_PAUSED}; read its warning, and run `keepstep resume {job.id}` to train on")
     elif job.desired is Desired.SUSPEND:
@@ -438,5 +435,5 @@ def _settle(d: JobDecision) -> None:
     elif attempt.reason == Reason.TAKEN_DOWN:
         d.job_is(JobState.PENDING, Reason.RESUMED, f"waiting for nodes after `keepstep down`; {continues_from(job)}")
     else:
-        d.job_is(JobState.PENDING, Reason.GROUP_LOST, f"waiting to be placed again; attempt {attempt.number}: {attempt.message}")
+        relaunch(d)
     d.learn(unreachable_since=None, saving=None, turn=replace(d.job.turn, claim=None, trains_since=None, stays_until=None, held_since=None))

@@ -1,23 +1,28 @@
-"""Charges lost attempts to the restart budget, and decides when to give up on a job. PURE.
+"""Records lost attempts, and decides when a job gets its next one. PURE.
 
-Invariant: a job that makes progress continues until its restart budget is spent. A job that keeps losing attempts without progress fails.
+Invariant: a lost attempt ends no job, except for a trial. A job that makes no progress waits without nodes, longer each time.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
+from datetime import UTC, datetime
+
 from keepstep.reasons import Reason
 from orchestrator.core.actions import RemoveGroup
 from orchestrator.core.decision import JobDecision
+from orchestrator.core.failure_advice import REPEATED_FAILURE_REASONS
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.reports import known_open
 from orchestrator.core.states import AttemptState, Desired, JobState
+from orchestrator.core.unsaved_work import unsaved_remark
 from workers.contract.messages import Failure, FailureClass, FollowUp, Incident, Outcome
-from workers.policy.budget import TABLE
+from workers.policy.budget import TABLE, count_spent, trim_failures
 
-STALLED_LOSSES = 2  # attempts lost in a row without a new best step
 REQUEUED = (Reason.PREEMPTED, Reason.TOO_FEW_NODES, Reason.AT_RUNG)  # the coordinator ends these attempts itself
 ON_PURPOSE = (Reason.TAKEN_DOWN, Reason.SUSPEND_REQUESTED, *REQUEUED)  # such ends do not count as lack of progress
-MIN_RELAUNCHES = 3  # before lack of progress may end a job
+MIN_RELAUNCHES = 3  # without a pause, because other nodes may work
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 5.0, 900.0
 
 
 def lose(d: JobDecision, reason: Reason, message: str, at: float, *, reported: bool = False) -> None:
@@ -26,42 +31,63 @@ def lose(d: JobDecision, reason: Reason, message: str, at: float, *, reported: b
         incident = _incident(d, reason, message, at)
         d.record(incidents=(incident,))
         paid = Failure(at=at, kind=incident.kind, cause=incident.cause, signature=incident.cause, step=d.job.best_step)
-        d.learn(failures=(*d.job.failures, paid))
+        d.learn(failures=trim_failures((*d.job.failures, paid), d.job.spec.restart))
         d.learn(open_incidents=known_open(d.job.open_incidents, (incident,)))
-    d.learn(stalled=0 if gained(d.job, d.attempt) else d.job.stalled + 1)
     d.attempt_is(AttemptState.REMOVING, outcome=Outcome.LOST, reason=str(reason), message=message, ended_at=at)
+    d.learn(stalled=0 if gained(d.job, d.attempt) else d.job.stalled + 1)
     if d.job.state is not JobState.CANCELLING and d.job.desired is Desired.RUN:
         d.job_is(JobState.RECOVERING, Reason.GROUP_LOST, message)
     d.do(RemoveGroup(d.job.id, d.attempt.number))
 
 
-def give_up(job: Job, attempt: Attempt, now: float) -> tuple[Reason, str] | None:
-    """Return (reason, message) if the job fails after this lost attempt, or None if it gets another one."""
-    restart = job.spec.restart
-    spent = [f for f in job.failures if TABLE[f.kind].paid_by is FailureClass.INFRASTRUCTURE and f.at > now - restart.window_s]
-    if len(spent) > restart.max_infrastructure:
-        allowed = f"restart.max_infrastructure = {restart.max_infrastructure}"
-        text = f"{len(spent)} infrastructure failures within {restart.window_hours:g} h, more than {allowed}"
-        return Reason.BUDGET_SPENT, f"{text}; the last: {attempt.message}"
-    if job.stalled >= STALLED_LOSSES and attempt.number > MIN_RELAUNCHES and attempt.reason not in ON_PURPOSE:
-        step = job.pace.counted_step or job.best_step
-        best = "no step was ever finished" if step is None else f"the best step is {step}"
-        return Reason.NO_PROGRESS, f"{attempt.message}; {job.stalled} attempts in a row were lost without a new step, {best}"
-    return None
+def pause_after(job: Job, attempt: Attempt, now: float) -> float:
+    """Return the seconds between a lost attempt and the next one."""
+    used, limit = budgets(job, now)[FailureClass.INFRASTRUCTURE]
+    has_tried_often = used > limit or attempt.reason in REPEATED_FAILURE_REASONS
+    doublings = job.stalled if has_tried_often else job.stalled - MIN_RELAUNCHES - 1
+    return 0.0 if doublings < 0 else min(FIRST_PAUSE_S * 2.0 ** min(doublings, 20), LONGEST_PAUSE_S)
+
+
+def relaunch(d: JobDecision) -> None:
+    """Put a job back into the queue after a lost attempt, at once or after a pause."""
+    job, attempt = d.job, d.attempt
+    pause_s = pause_after(job, attempt, d.now)
+    cause = f"attempt {attempt.number}: {attempt.message}"
+    if not pause_s:
+        d.job_is(JobState.PENDING, Reason.GROUP_LOST, f"waiting to be placed again; {cause}")
+    elif job.spec.trial is not None:
+        text = f"{attempt.message}; a trial does not wait for a repair{unsaved_remark(job, attempt)}"
+        d.job_is(JobState.FAILED, Reason.NO_PROGRESS, text, ended_at=attempt.ended_at)
+    else:
+        retry_at = d.now + pause_s
+        when = f"{datetime.fromtimestamp(retry_at, UTC):%b %-d at %H:%M:%S} UTC"
+        text = f"waiting without nodes for a fault to end; {cause}. The next try is on {when}. To try now, run `keepstep resume {job.id}`"
+        d.job_is(JobState.PENDING, Reason.GROUP_LOST, text, turn=replace(job.turn, retry_at=retry_at))
+        d.look_again(retry_at)
+
+
+def await_retry(d: JobDecision) -> None:
+    """End the pause after a lost attempt when it is over, or if a clock has jumped back."""
+    retry_at = d.job.turn.retry_at
+    if retry_at is not None and 0 < retry_at - d.now < 2 * LONGEST_PAUSE_S:
+        d.look_again(retry_at)
+    elif retry_at is not None:
+        d.learn(turn=replace(d.job.turn, retry_at=None))
+        d.look_again(d.now)
 
 
 def budgets(job: Job, now: float) -> dict[FailureClass, tuple[int, int]]:
-    """Return (used, limit) of each restart budget within the window."""
-    since = now - job.spec.restart.window_s
+    """Return (used, limit) of each restart budget."""
+    restart, step = job.spec.restart, job.pace.counted_step or job.best_step
+    recent = [f for f in job.failures if f.at > now - restart.window_s]
     payers = dict.fromkeys(price.paid_by for price in TABLE.values())
-    used = [TABLE[f.kind].paid_by for f in job.failures if f.at > since]
-    return {payer: (used.count(payer), TABLE[payer].budget(job.spec.restart)) for payer in payers}
+    return {payer: (count_spent(recent, payer, restart, step), TABLE[payer].budget(restart)) for payer in payers}
 
 
 def gained(job: Job, attempt: Attempt) -> bool:
-    """Return whether the attempt finished a new step. If the script reports no steps, having run at all counts."""
+    """Return whether the attempt finished a new step. If the script reports no steps, having run counts, unless it kept failing."""
     if job.best_step is None:
-        return attempt.started_at is not None
+        return attempt.started_at is not None and attempt.reason not in REPEATED_FAILURE_REASONS
     return attempt.prior_best_step is None or job.best_step > attempt.prior_best_step
 
 

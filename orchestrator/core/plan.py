@@ -97,4 +97,4 @@ def _share_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, n
 
 def waits(job: Job) -> bool:
     """Return whether the job waits for nodes."""
-    return job.state is JobState.PENDING and job.desired is Desired.RUN and not job.chain.awaits
+    return job.state is JobState.PENDING and job.desired is Desired.RUN and not job.chain.awaits and job.turn.retry_at is None

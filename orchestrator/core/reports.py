@@ -17,6 +17,7 @@ from orchestrator.core.scheduling.turns import next_turn
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.core.verification import pause_if_differs, record_incidents
 from workers.contract.messages import TERM_NUMBERS, Failure, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, Outcome
+from workers.policy.budget import trim_failures
 from workers.policy.group import KEPT_INCIDENTS
 from workers.policy.incidents import recovered, resumed, resumed_by_script, with_later_loss
 
@@ -63,7 +64,7 @@ def learn(d: JobDecision, report: GroupReport) -> None:
         protection=report.protection or d.job.protection,
         generation=generation,
         restarts=max(0, generation),
-        failures=merged(d.job.failures, report.failures, since=d.now - d.job.spec.restart.window_s),
+        failures=trim_failures(merged(d.job.failures, report.failures, since=d.now - d.job.spec.restart.window_s), d.job.spec.restart),
         started_at=d.job.started_at or report.started_at or _ran_since(report),
     )
     if report.timesheet is not None:

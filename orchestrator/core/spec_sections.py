@@ -210,10 +210,16 @@ class Resume(Section):
 class Restart(Section):
     """Restart budgets within a sliding window, counted over all attempts, and how a script resumes by itself."""
 
-    max_user_errors: int = Field(default=0, ge=0, le=1000, description="Restarts after errors in your program, 0 to 1000.")
-    max_infrastructure: int = Field(
-        default=20, ge=0, le=10000, description="Restarts after signals, lost nodes and similar failures, 0 to 10000."
+    max_user_errors: Annotated[int, Field(ge=0, le=1000)] | Literal["auto"] = Field(
+        default="auto",
+        description="Restarts after errors in your program, 0 to 1000. auto: one more try whenever the job has made a new step since its"
+        " last error, and can resume.",
     )
+    max_infrastructure: int = Field(
+        default=20, ge=0, le=10000,
+        description="Restarts without a new step after signals, lost nodes and similar failures, 0 to 10000. After that, the job frees its"
+        " nodes, and pauses before each try.",
+    )  # fmt: skip
     stop_on_nan: bool = Field(
         default=False, description="True: a metric that is NaN or infinite in 3 reports in a row counts as an error in your program."
     )

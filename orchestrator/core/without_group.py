@@ -12,6 +12,7 @@ from orchestrator.core.actions import JobStep
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.group_spec import Roots, creation
 from orchestrator.core.holds import Hold, rests
+from orchestrator.core.lost_attempts import await_retry
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.states import AttemptState, Desired, JobState
@@ -38,6 +39,8 @@ def without_group(d: JobDecision) -> None:
         resume(d, "resumed; waiting for nodes")
     elif limit is not None and d.now >= limit:
         d.job_is(JobState.FAILED, Reason.RUN_TIMEOUT, run_timeout_text(d.job), ended_at=d.now)
+    else:
+        await_retry(d)
 
 
 def place(job: Job, attempt: Attempt | None, placement: Placement, now: float, roots: Roots) -> JobStep:

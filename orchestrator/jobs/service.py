@@ -330,13 +330,14 @@ class Service(OnBehalf):
         return self._intend(ref, Verb.SUSPEND, Reason.SUSPEND_REQUESTED, wanted)
 
     def resume(self, ref: str) -> Job:
-        """Put a suspended job back into the queue. One that is still being suspended follows when that is done. Raises like ``suspend``,
-        Forbidden, and Refused ``job_is_held``."""
+        """Put a job back into the queue that is suspended, or pauses after a lost attempt. One that is still being suspended follows when
+        that is done. Raises like ``suspend``, Forbidden, and Refused ``job_is_held``."""
 
         def wanted(job: Job) -> tuple[Job, str]:
             self._respect_suspension(job, job.suspended_by, Verb.RESUME)
             if job.state is JobState.SUSPENDED and job.desired is Desired.RUN and self._is_held(job):
                 raise Refused("job_is_held", f"job {job.id} cannot resume: it is {job.message}")
+            job = replace(job, turn=replace(job.turn, retry_at=None))
             return replace(job, desired=Desired.RUN, suspended_by=None), f"{self.principal.who} resumed the job"
 
         return self._intend(ref, Verb.RESUME, EventReason.RESUME_REQUESTED, wanted)

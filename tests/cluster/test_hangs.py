@@ -76,7 +76,8 @@ def test_a_silent_script_without_steps_is_not_restarted_forever(server: Server) 
     ended = job.wait()
     assert (ended["state"], ended["reason"]) == ("FAILED", "NoProgress")
     incidents = job.items("incidents")
-    assert [i["cause"] for i in incidents] == ["hang"] * 3
+    assert [i["cause"] for i in incidents] == ["hang"] * 4
+    assert [i["action"] for i in incidents[2:]] == ["relaunch", "stop"]
     assert "no log output and no CPU time for " in incidents[0]["message"]
     assert "; the limit is 1 s, set by timeouts.silence_s; " in incidents[0]["message"]
     assert "<module> (train.py:3)" in incidents[0]["excerpt"]

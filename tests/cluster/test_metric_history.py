@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 def test_a_short_job_has_all_steps_when_it_ends_and_its_retry_continues(server: Server) -> None:
     job = server.script("measures", framework="plain", env={"STEPS": "20"})
     assert (job.wait()["state"], curve(job)) == ("SUCCEEDED", expected(1, 20))
-    changes = {"env.STEPS": "30", "env.FAULT": "25"}
+    changes = {"env.STEPS": "30", "env.FAULT": "25", "restart.max_user_errors": 0}
     retry = Job(server, server.post(f"/jobs/{job.id}/retry", {"set": changes}).raise_for_status().json()["id"])
     assert (retry.wait()["state"], curve(retry), curve(job)) == ("FAILED", expected(21, 25), expected(1, 20))
     wait_for("the deletion", lambda: server.http.delete(f"/api/v1/jobs/{retry.id}").is_success)

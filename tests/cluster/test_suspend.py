@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.conftest import Job, Server, char_lm, kill, wait_for, weights
+from tests.cluster.conftest import Job, Server, char_lm, wait_for, weights
 from tests.cluster.disturbing import verb
 
 pytestmark = pytest.mark.cluster
@@ -56,11 +56,11 @@ def test_a_suspended_job_frees_its_nodes_and_ends_with_the_weights_of_the_uninte
 
 
 @pytest.mark.exhaustive
-def test_a_retry_of_a_failed_job_ends_with_the_weights_of_the_uninterrupted_one(server: Server, uninterrupted: str) -> None:
-    parent = char_lm(server, restart={"max_infrastructure": 0})
+def test_a_retry_of_an_ended_job_ends_with_the_weights_of_the_uninterrupted_one(server: Server, uninterrupted: str) -> None:
+    parent = char_lm(server)
     wait_for("a checkpoint", lambda: parent.items("checkpoints"))
-    kill(parent.pid(1))
-    assert parent.wait()["reason"] == "BudgetSpent"
+    verb(server, parent.id, "cancel")
+    assert parent.wait()["reason"] == "Cancelled"
     before = contents(parent.home)
     made = verb(server, parent.id, "retry", 201)
     assert verb(server, parent.id, "retry")["id"] == made["id"]

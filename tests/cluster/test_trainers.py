@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, weights
+from tests.cluster.conftest import EXAMPLES, Job, Server, kill, running, wait_for, weights
 from tests.cluster.inspecting import raylet_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -124,7 +124,8 @@ def test_scripts_of_accelerate(server: Server, script: str, proof_of_two_ranks: 
 @pytest.mark.exhaustive
 def test_a_deadlock_in_accelerate_ends_as_a_hang(server: Server) -> None:
     job = accelerate(server, "test_distributed_data_loop", timeouts={"silence_s": 10}, restart={"max_infrastructure": 0})
-    assert job.wait(100)["state"] == "FAILED"
-    (incident,) = job.items("incidents")
+    incident = wait_for("an incident", lambda: job.items("incidents"), 100)[0]
+    server.post(f"/jobs/{job.id}/cancel", {"force": True}).raise_for_status()
+    job.wait()
     assert incident["cause"] == "hang"
     assert all("test_distributed_data_loop.py" in incident["stacks"][rank] for rank in "01")

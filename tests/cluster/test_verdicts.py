@@ -14,7 +14,7 @@ PLAIN = {"framework": "plain", "resources": {"nodes": 1, "processes_per_node": 2
 
 
 def test_one_rank_raises_while_one_sleeps_and_one_waits_in_a_collective(server: Server) -> None:
-    job = server.script("toy", "1:5:raise,0:5:sleep", resources={"processes_per_node": 3})
+    job = server.script("toy", "1:5:raise,0:5:sleep", resources={"processes_per_node": 3}, restart={"max_user_errors": 0})
     ended = job.wait()
     assert (ended["state"], ended["reason"], ended["restarts"]) == ("FAILED", "UserError", 0)
     (incident,) = job.items("incidents")

@@ -18,7 +18,6 @@ from orchestrator.core.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptSt
 from orchestrator.errors import Unavailable
 from tests.simulation.checkpoint_tasks import Storage
 from tests.simulation.clock import Crash, Dice
-from tests.simulation.group import CHARGED
 
 
 class Violation(BaseException):
@@ -128,10 +127,8 @@ def check_attempt(job: Job, known: dict[int, Attempt], after: Attempt) -> None:
         unended = [a.number for a in known.values() if a.state is not AttemptState.ENDED]
         if unended:
             raise Violation(f"one attempt at a time: {after.number} is made while {unended} have not ended")
-        restart, now = job.spec.restart, after.created_at
-        spent = [f for f in job.failures if f.kind in CHARGED and f.at > now - restart.window_hours * 3600]
-        if len(spent) > restart.max_infrastructure:
-            raise Violation(f"budgets hold: {len(spent)} failures, and attempt {after.number} is made")
+        if job.turn.retry_at is not None:
+            raise Violation(f"pauses hold: attempt {after.number} is made during one")
         if job.desired is not Desired.RUN:
             raise Violation("a cancelled or suspended job gets no new attempt")
     elif before.state != after.state and after.state not in ATTEMPT_TRANSITIONS[before.state]:
@@ -150,7 +147,7 @@ def check_labels(job: Job, held: list[dict[str, str]]) -> None:
 
 
 def check_verdict(job: Job, attempts: list[Attempt], user_error: bool) -> None:
-    """A final state must have a cause."""
+    """A final state must have a cause, and the infrastructure is none."""
     total = int(job.spec.command[1])
     if job.state is JobState.SUCCEEDED and job.best_step != total:
         raise Violation(f"succeeded means all steps: {job.best_step} of {total}")
@@ -158,11 +155,10 @@ def check_verdict(job: Job, attempts: list[Attempt], user_error: bool) -> None:
         raise Violation("cancelled only when asked")
     if job.state is not JobState.FAILED:
         return
-    charged = [f for f in job.failures if f.kind in CHARGED]
+    crashes = [f for f in job.failures if f.cause in ("signal", "hang") and f.step == job.failures[-1].step]
     causes = {
         Reason.USER_ERROR: user_error,
-        Reason.BUDGET_SPENT: len(charged) > job.spec.restart.max_infrastructure,
-        Reason.NO_PROGRESS: len(attempts) >= 4 or len(job.failures) >= 2,
+        Reason.NO_PROGRESS: (user_error and len(job.failures) >= 2) or (len(attempts) >= 2 and len(crashes) >= 4),
         Reason.RUN_TIMEOUT: job.spec.timeouts.run_hours is not None,
     }
     if not causes.get(Reason(job.reason), False):

@@ -148,7 +148,7 @@ class Run:
                 "cpus_per_node": random.choice([1, 2, 4]),
                 "processes_per_node": random.randint(1, 2),
             },
-            "restart": {"max_infrastructure": random.choice([0, 2, 20]), "max_user_errors": random.choice([0, 0, 2])},
+            "restart": {"max_infrastructure": random.choice([0, 2, 20]), "max_user_errors": random.choice([0, "auto", 2])},
             "timeouts": {
                 "start_s": 60, "grace_s": random.choice([0, 5, 20]), "run_hours": random.choice([None, None, 0.05]),
                 "shrink_s": random.choice([0, 10]), "replace_s": random.choice([10, 60]),

@@ -13,7 +13,7 @@ from tests.simulation.checkpoint_tasks import AWAY, SimTasks, Storage
 from tests.simulation.clock import Dice
 from workers.contract.agent_messages import CheckpointFound, FetchStatus, OutputsResult, StorageStatus
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import FailureClass, GroupReport, NodePlace
+from workers.contract.messages import GroupReport, NodePlace
 from workers.coordinator.shell import KEEPERS, FollowsState, Shell, patience
 from workers.policy.actions import (
     Action,
@@ -38,7 +38,6 @@ from workers.policy.parity_groups import covered_members
 
 CHECKPOINT_EVERY = 20
 LATE_S = 6.0
-CHARGED = (FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN)
 
 
 class SimGroup:

@@ -187,9 +187,8 @@ def test_an_idle_gpu_is_waste(run: Run, monkeypatch: pytest.MonkeyPatch, busy: f
 @pytest.mark.parametrize("ending", ["a killed rank", "a lost node", "two lost nodes"])
 def test_steps_that_a_failed_job_could_not_save_count_as_lost(run: Run, ending: str) -> None:
     resources = {"nodes": 2, "cpus_per_node": 4}
-    run.submit(
-        {"name": "a", "framework": "plain", "command": ["train", "999"], "resources": resources, "restart": {"max_infrastructure": 0}}
-    )
+    never_waits = {"trial": {"steps": 999}, "restart": {"max_infrastructure": 0}}
+    run.submit({"name": "a", "framework": "plain", "command": ["train", "999"], "resources": resources} | never_waits)
     until(run, lambda: (run.job(run.jobs[0]).step or 0) > 30)
     if ending == "a killed rank":
         run.cluster.groups[run.jobs[0], 1].rank_fails("kill", run.clock.now())

@@ -22,6 +22,7 @@ SPEC = {
     "name": "moment",
     "framework": "plain",
     "command": ["train", str(STEPS)],
+    "restart": {"max_user_errors": 0},
     "resources": {"nodes": 2, "cpus_per_node": 1, "processes_per_node": 2},
     "timeouts": {"start_s": 60, "grace_s": 5},
 }

@@ -14,7 +14,7 @@ from orchestrator.core import lifecycle
 from orchestrator.core.absence import OVER_AFTER_S, Absence, Missing
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.model import GroupView, Presence
-from orchestrator.core.states import AttemptState
+from orchestrator.core.states import AttemptState, JobState
 from orchestrator.loop import leadership
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
@@ -60,8 +60,8 @@ def a_clock_tells_for_how_long(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(lifecycle, "_is_over", is_over)
 
 
-def budgets_have_no_end(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(lifecycle, "give_up", lambda job, attempt, now: None)
+def a_lost_attempt_ends_the_job(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(lifecycle, "relaunch", lambda d: d.job_is(JobState.FAILED, "BudgetSpent", "", ended_at=d.now))
 
 
 def the_database_takes_an_old_fence(patch: pytest.MonkeyPatch) -> None:
@@ -81,7 +81,7 @@ TWO_COPIES = "one live group|nothing is left behind|a suspended job has no group
 MUTANTS: dict[Patch, str] = {
     removal_is_not_awaited: "one live group|nothing is left behind|no group is left|has no group",
     silence_is_death: "a group is lost when it is gone",
-    budgets_have_no_end: "budgets hold|every job ends",
+    a_lost_attempt_ends_the_job: "a verdict has a cause",
     the_database_takes_an_old_fence: "who lost the lease writes nothing",
     a_node_that_is_cut_off_is_dead: TWO_COPIES,
     a_clock_tells_for_how_long: TWO_COPIES,
@@ -91,7 +91,7 @@ MUTANTS: dict[Patch, str] = {
 NEED_A_RELAUNCH = {a_node_that_is_cut_off_is_dead, a_clock_tells_for_how_long}  # rare in random runs, which mostly replace nodes
 AFTER_MANY_SEEDS = {
     removal_is_not_awaited,
-    budgets_have_no_end,
+    a_lost_attempt_ends_the_job,
     a_lost_node_is_replaced_at_once,
     every_job_may_shrink,
     the_database_takes_an_old_fence,

@@ -50,7 +50,7 @@ class ResumePolicy:
 
 @dataclass(frozen=True)
 class RestartPolicy:
-    max_user_errors: int
+    max_user_errors: int | Literal["auto"]
     max_infrastructure: int
     window_s: float
     stop_on_nan: bool = False

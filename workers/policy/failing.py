@@ -36,6 +36,7 @@ def start_problem(group: Group, seen: Observation, now: float) -> Verdict | None
         return None
     index, status = next(((i, s) for i, s in problems if s.problem_kind == FailureClass.USER), problems[0])
     everywhere = 1 < len(problems) == len(seen.agents) and all(s.problem_kind == FailureClass.UNKNOWN for _, s in problems)
+    everywhere = everywhere and group.first and group.spec.first_generation == 0  # else the same code has started before
     wrong_storage = group.storage_is_untried and all(a.status and a.status.storage_refused for a in seen.agents)
     kind = FailureClass.USER if status.problem_kind == FailureClass.USER or everywhere or wrong_storage else FailureClass.INFRASTRUCTURE
     # The first cause gives the node no strike, or an outage of a package index would cordon healthy nodes.
@@ -105,19 +106,20 @@ def _meanwhile(group: Group) -> str:
 
 
 def fail(group: Group, now: float, verdict: Verdict) -> Decision:
-    """Record an incident, then restart the ranks, or end the job if its budget is spent."""
+    """Record an incident, then restart the ranks, or end the attempt if a budget is spent."""
     blamed = group.report_of(verdict.rank)
     if verdict.kind is FailureClass.USER and not verdict.drill and blamed and _may_follow_from_repeat(group, blamed, verdict):
         return abandon_repeat(group, now, verdict.evidence)
     group, stop_reason = charge(group, now, verdict)
     incident = new_incident(group, verdict, blamed.node_id if blamed else verdict.node, now)
     if stop_reason:
-        incident = replace(incident, action=FollowUp.STOP, action_reason=stop_reason[1])
+        action = FollowUp.RELAUNCH if stop_reason.outcome is Outcome.LOST else FollowUp.STOP
+        incident = replace(incident, action=action, action_reason=stop_reason.explanation)
     group = put(group, incident).say(now, EventReason.FAILURE, incident.message, verdict.rank)
     if stop_reason:
-        reason, explanation = stop_reason
+        reason, explanation, outcome = stop_reason
         message = f"{verdict.evidence}; {explanation}" if explanation else verdict.evidence
-        return give_up(group, now, Outcome.FAILED, reason, message)
+        return give_up(group, now, outcome, reason, message)
     group = replace(group.go(Stage.STOPPING, now), recovery=Recovery(incident, now), training=False, stacks_asked_at=None)
     return Decision(group, (StopRanks(group.generation),), "Failure", now + REPEAT_S)
 

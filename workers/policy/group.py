@@ -343,6 +343,11 @@ class Group:
         return frozenset(c.url for c in self.excluded)
 
     @property
+    def reached_step(self) -> int | None:
+        """The best step that the script has reported, or else its optimizer's count."""
+        return self.best_step if self.reports_steps else self.counted_step or None
+
+    @property
     def expects_steps(self) -> bool:
         """Whether the ranks should report steps now. A job may have stages with and without snapshots."""
         return self.reports_steps and not any(r.has_stepped_down and r.generation == self.generation for r in self.ranks)

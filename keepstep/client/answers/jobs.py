@@ -20,9 +20,9 @@ class Budget(TypedDict):
     """How many failures of one class the job has had recently, and how many it may have."""
 
     used: int
-    """Failures within the time window of the restart budget."""
+    """Failures within the time window, since the last new step. If `restart.max_user_errors` is a number, all user errors in it count."""
     limit: int
-    """The job restarts after this many failures. One more ends it."""
+    """The job restarts after this many failures. One more ends it, or pauses it for `infrastructure` and `disk_full`."""
 
 
 class CheckpointProgress(TypedDict):

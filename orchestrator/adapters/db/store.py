@@ -178,9 +178,9 @@ class SqlStore(JobQueries):
         return value(Job, JOBS, named(JOBS, found[1:]))
 
     def save_intent(self, job: Job, event: Event, with_spec: bool = False) -> Job:
-        """Save the fields in ``_INTENT`` and perhaps the spec. Raises Conflict if the job has changed since ``job.version``."""
+        """Save the fields in ``_INTENT``, ``turn`` and perhaps the spec. Raises Conflict if the job has changed since ``job.version``."""
         with writing(self._engine) as connection:
-            saved = guarded_update(connection, job, (*_INTENT, "spec") if with_spec else _INTENT)
+            saved = guarded_update(connection, job, (*_INTENT, "turn", "spec") if with_spec else (*_INTENT, "turn"))
             insert_events(connection, job, [event])
             notify(connection)
         return saved

@@ -71,6 +71,8 @@ def conclude(found: Findings, moves: Moves) -> None:
 def _tend(trial: Trial, study: Study, moves: Moves, now: float) -> None:
     """Kill a rank at the first pause of a trial. At the second one, suspend and resume it. Stop it once it can show no more."""
     job = trial.job
+    if job.turn.retry_at is not None and job.desired is Desired.RUN:  # a probe; other trials fail instead of waiting
+        moves.requests[job.id] = Desired.CANCEL
     if job.spec.trial is None or job.desired is Desired.CANCEL:
         return
     pauses = job.spec.trial.pauses

@@ -195,6 +195,7 @@ def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
         "trial": {"steps": study.steps, "seed": study.seed, **trial},
         "resources": {"min_nodes": None, "spare_nodes": 0},
         "restart": {"stop_on_nan": False, "max_infrastructure": max(spec.restart.max_infrastructure, RESTARTS)},
+        "restart.max_user_errors": 0 if spec.restart.max_user_errors == "auto" else spec.restart.max_user_errors,
         "timeouts.run_hours": study.minutes / 60,
     }
     return with_changes(spec.model_copy(update=plain), changes)

@@ -125,13 +125,13 @@ AFTER = [
     ("suspended, and cancelled meanwhile", job(S.CANCELLING, **CANCEL), STOPPED, S.CANCELLED, "Cancelled"),
     ("suspended without an answer", running(**SUSPEND), {"reason": "SuspendRequested"}, S.SUSPENDED, "Suspended"),
     ("lost, and not relaunched", running(**SUSPEND), LOST, S.SUSPENDED, "Suspended"),
-    ("lost, budget spent, during a suspend", running(spec=TWO, failures=INFRA, **SUSPEND), LOST, S.FAILED, "BudgetSpent"),
-    ("no answer, budget spent", running(spec=TWO, failures=INFRA, **SUSPEND), {"reason": "SuspendRequested"}, S.FAILED, "BudgetSpent"),
+    ("lost, budget spent, during a suspend", running(spec=TWO, failures=INFRA, **SUSPEND), LOST, S.SUSPENDED, "Suspended"),
+    ("no answer, budget spent", running(spec=TWO, failures=INFRA, **SUSPEND), {"reason": "SuspendRequested"}, S.SUSPENDED, "Suspended"),
     ("suspended, whatever the budget", running(spec=TWO, failures=INFRA, **SUSPEND), STOPPED, S.SUSPENDED, "Suspended"),
     ("succeeded before it was suspended", running(**SUSPEND), {"outcome": Outcome.SUCCEEDED}, S.SUCCEEDED, "Completed"),
     ("failed before it was suspended", running(**SUSPEND), {"outcome": Outcome.FAILED, "reason": "UserError"}, S.FAILED, "UserError"),
     ("lost", running(), LOST, S.PENDING, "GroupLost"),
-    ("lost, budget spent", running(spec=TWO, failures=INFRA), LOST, S.FAILED, "BudgetSpent"),
+    ("lost, budget spent", running(spec=TWO, failures=INFRA), LOST, S.PENDING, "GroupLost"),
     ("lost, budget just not spent", running(spec=TWO, failures=INFRA[:2]), LOST, S.PENDING, "GroupLost"),
     ("lost, failures outside the window", running(spec=TWO, failures=OLD), LOST, S.PENDING, "GroupLost"),
 ]
@@ -150,13 +150,34 @@ def test_a_job_continues_only_after_its_old_group_is_gone(before: Job, facts: di
 
 
 @pytest.mark.parametrize(
-    ("stalled", "number", "state", "reason"),
-    [(2, 4, S.FAILED, "NoProgress"), (1, 9, S.PENDING, "GroupLost"), (2, 3, S.PENDING, "GroupLost")],
+    ("stalled", "reason", "failures", "pause_s"),
+    [
+        (3, "CannotStart", (), None),
+        (4, "CannotStart", (), 5),
+        (5, "StorageUnavailable", (), 10),
+        (5000, "NodeLost", (), 900),
+        (0, "NoProgress", (), 5),
+        (2, "BudgetSpent", (), 20),
+        (0, "GroupLost", INFRA, 5),
+        (0, "GroupLost", INFRA[:2], None),
+        (0, "GroupLost", OLD, None),
+    ],
 )
-def test_a_job_without_progress_is_given_up(stalled: int, number: int, state: S, reason: str) -> None:
-    before = job(S.RECOVERING, attempt=number, stalled=stalled)
-    step = look(before, attempt(A.REMOVING, number=number, **LOST), ABSENT, removed=True)
-    assert (step.job.state, step.job.reason) == (state, reason)
+def test_a_job_without_progress_waits_longer_each_time(stalled: int, reason: str, failures: Any, pause_s: float | None) -> None:
+    before = job(S.RECOVERING, stalled=stalled, spec=TWO, failures=failures)
+    lost = attempt(A.REMOVING, **LOST | {"reason": reason})
+    after = look(before, lost, ABSENT, removed=True).job
+    assert (after.state, after.reason, after.turn.retry_at) == (S.PENDING, "GroupLost", pause_s and NOW + pause_s)
+    assert ("a node is gone. The next try is on" in after.message) == bool(pause_s)
+    trial = replace(before, spec=spec(restart={"max_infrastructure": 2}, trial={"steps": 5}))
+    assert look(trial, lost, ABSENT, removed=True).job.state is (S.FAILED if pause_s else S.PENDING)
+
+
+@pytest.mark.parametrize(("left_s", "goes_on"), [(1, True), (900, True), (0, False), (3600, False)])
+def test_a_pause_ends_in_time_or_if_the_clock_jumps_back(left_s: float, goes_on: bool) -> None:
+    before = job(turn=replace(job().turn, retry_at=NOW + left_s))
+    after = look(before, attempt(A.ENDED, **LOST), None).job
+    assert (after.turn.retry_at, after.look_again_at) == ((NOW + left_s,) * 2 if goes_on else (None, NOW))
 
 
 @pytest.mark.parametrize(

@@ -19,12 +19,12 @@ def error_code(call: Any, *arguments: Any) -> str:
 
 
 def failed_job(place: Place, **changes: Any) -> Job:
-    """A job that has made checkpoints of steps 20 and 40, and a final one after a killed rank made it fail."""
-    job = place.submit(command=["train", "100"], restart={"max_infrastructure": 0}, **changes)
+    """A job that has made checkpoints of steps 20 and 40, and a final one after an error made it fail."""
+    job = place.submit(command=["train", "100"], restart={"max_user_errors": 0}, **changes)
     while (place.service.job(job.id).checkpoint_step or 0) < 40:
         place.look()
-    place.cluster.groups[job.id, 1].rank_fails("kill", place.clock.now())
+    place.cluster.groups[job.id, 1].rank_fails("bug", place.clock.now())
     place.look(10)
     ended = place.service.job(job.id)
-    assert (ended.state, ended.reason) == (JobState.FAILED, "BudgetSpent")
+    assert (ended.state, ended.reason) == (JobState.FAILED, "UserError")
     return ended

@@ -41,13 +41,13 @@ def test_a_retry_is_a_new_job_that_continues_from_the_newest_checkpoint(place: P
     assert place.service.job(child.id).parent == parent.id
 
 
-@pytest.mark.parametrize("ending", ["bug", "budget", "timeout", "cancel", "cancel in a restart", "force", "force after cancel"])
+@pytest.mark.parametrize("ending", ["bug", "timeout", "cancel", "cancel in a restart", "force", "force after cancel"])
 def test_a_retry_continues_at_the_last_step_unless_the_cancel_was_forced(place: Place, ending: str) -> None:
     timeouts = {"grace_s": 2} | ({"run_hours": 0.004} if ending == "timeout" else {})
-    job = place.submit(command=["train", "1000"], timeouts=timeouts, restart={"max_infrastructure": int(ending != "budget")})
+    job = place.submit(command=["train", "1000"], timeouts=timeouts, restart={"max_user_errors": 0})
     while (place.service.job(job.id).step or 0) < 5:
         place.look()
-    if how := {"bug": "bug", "budget": "kill", "cancel in a restart": "kill"}.get(ending):
+    if how := {"bug": "bug", "cancel in a restart": "kill"}.get(ending):
         place.cluster.groups[job.id, 1].rank_fails(how, place.clock.now())
     if "cancel" in ending:
         place.service.cancel(job.id)

@@ -27,7 +27,7 @@ def place(sqlite_store: SqlStore, tmp_path: Path) -> Iterator[Place]:
 
 def trains(place: Place) -> tuple[Job, SimGroup]:
     """A job that no server looks at from now on."""
-    job = place.submit()
+    job = place.submit(restart={"max_user_errors": 0})
     while place.service.job(job.id).state is not JobState.RUNNING:
         place.look()
     return job, place.cluster.groups[job.id, 1]

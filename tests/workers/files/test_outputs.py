@@ -161,13 +161,13 @@ def test_a_file_of_the_code_is_no_result(tmp_path: Path, monkeypatch: pytest.Mon
     asyncio.run(run())
 
 
-def test_outputs_that_cannot_be_stored_fail_the_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outputs_that_cannot_be_stored_end_the_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_files, "STORE_PAUSES_S", ())
     (tmp_path / "outputs").touch()
 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path, outputs=OUTPUTS, max_infrastructure=0), monkeypatch, WRITES) as running:
-            assert await running.until(lambda: running.coordinator.group.outcome) is Outcome.FAILED
+            assert await running.until(lambda: running.coordinator.group.outcome) is Outcome.LOST
             assert "its outputs were not stored" in running.coordinator.group.message
 
     asyncio.run(run())

@@ -102,8 +102,7 @@ def test_all_nodes_go_on_from_the_last_whole_copy(jobs: Jobs) -> None:
 @pytest.mark.parametrize("storage", ["disk", pytest.param("s3", marks=pytest.mark.exhaustive)])
 def test_a_retry_and_a_new_attempt_get_it_too(jobs: Jobs, storage: str, request: pytest.FixtureRequest) -> None:
     root = request.getfixturevalue("s3_url") if storage == "s3" else jobs.folder
-    assert jobs.run(IN_PLACE, CONTINUE, storage_url=f"{root}/first", max_infrastructure=0) is Outcome.FAILED
-    open_folder(f"{root}/first").remove("outcome.json")  # as if the attempt had been lost
+    assert jobs.run(IN_PLACE, CONTINUE, storage_url=f"{root}/first", max_infrastructure=0) is Outcome.LOST
     retry = {"storage_url": f"{root}/retry", "parent_url": f"{root}/first"}
     attempt = {"storage_url": f"{root}/first", "job_id": jobs.spec.job_id, "attempt": 2, "first_generation": 1}
     for changes in (retry, attempt):
@@ -152,8 +151,7 @@ if rank:
 def test_a_new_node_keeps_a_file_outside(jobs: Jobs, s3_url: str) -> None:
     script = f"Path('{jobs.folder}/best').write_text(str(generation))\ngeneration or kill()"
     url = f"{s3_url}/outside"
-    assert jobs.run(script, None, storage_url=url, max_infrastructure=0) is Outcome.FAILED
-    open_folder(url).remove("outcome.json")
+    assert jobs.run(script, None, storage_url=url, max_infrastructure=0) is Outcome.LOST
     assert jobs.run(script, None, storage_url=url, job_id=jobs.spec.job_id, attempt=2, first_generation=1) is Outcome.SUCCEEDED
     assert jobs.download(f"kept/before-generation-1/outside{jobs.folder}/best") == b"0"
 

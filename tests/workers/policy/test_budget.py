@@ -7,12 +7,15 @@ from typing import Any
 
 import pytest
 
-from tests.workers.make import NOW, group, spec
+from keepstep.protocol.protection import NEVER_RESTORES
+from tests.workers.make import NOW, group, rank, spec
 from workers.contract.messages import CheckpointRecord, Failure, FailureClass
-from workers.policy.budget import OUT_OF_MEMORY_BUDGET, TABLE, back_off, charge
+from workers.contract.protection import StartHistory, StartKind
+from workers.policy.budget import KEPT_FAILURES, OUT_OF_MEMORY_BUDGET, TABLE, back_off, charge
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_schedule import interval
 from workers.policy.group import Group, Stage, new_group
+from workers.policy.protection import DECLARED
 from workers.policy.verdict import Verdict
 
 USER, MEMORY, DISK, INFRASTRUCTURE, UNKNOWN = (
@@ -30,18 +33,18 @@ def verdict(kind: FailureClass, signature: str = "now") -> Verdict:
 
 
 def past(kind: FailureClass, times: int, signature: str | None = None, step: int | None = None, ago: float = 60) -> tuple[Failure, ...]:
-    """Return earlier failures. By default, each has a different place and step."""
-    return tuple(Failure(NOW - ago, kind, Cause.SIGNAL, signature or f"past {i}", step if signature else i) for i in range(times))
+    """Return earlier failures. By default, each has a different place, and the job has made no step since."""
+    return tuple(Failure(NOW - ago, kind, Cause.SIGNAL, signature or f"past {i}", step if signature else 40) for i in range(times))
 
 
-def training(failures: tuple[Failure, ...] = (), reports_steps: bool = True, **changes: int) -> Group:
+def training(failures: tuple[Failure, ...] = (), reports_steps: bool = True, **changes: Any) -> Group:
     return group(Stage.TRAINING, given=spec(**changes), failures=failures, reports_steps=reports_steps)
 
 
 @pytest.mark.parametrize(
     ("kind", "before", "limits", "reason"),
     [
-        pytest.param(USER, (), {}, "UserError", id="no user error is allowed by default"),
+        pytest.param(USER, (), {}, "UserError", id="no user error is allowed"),
         pytest.param(USER, (), {"max_user_errors": 1}, None, id="one is allowed"),
         pytest.param(USER, past(USER, 1), {"max_user_errors": 1}, "UserError", id="the second is not"),
         pytest.param(USER, past(INFRASTRUCTURE, 20), {"max_user_errors": 1}, None, id="infrastructure does not use the user's budget"),
@@ -194,11 +197,11 @@ def test_failures_of_earlier_attempts_count() -> None:
     fresh = new_group(spec(prior_failures=past(INFRASTRUCTURE, 20), prior_best_step=40), NOW)
     after, stop = charge(fresh, NOW, verdict(INFRASTRUCTURE))
     assert len(after.failures) == 21
-    assert stop == ("BudgetSpent", "21 failures within 24 h exceed the budget of 20")
+    assert stop == ("BudgetSpent", "the budget of 20 restarts without a new step is spent", "LOST")
 
 
 def test_the_message_of_a_user_error_names_the_limit() -> None:
-    assert charge(training(), NOW, verdict(USER))[1] == ("UserError", "")
+    assert charge(training(), NOW, verdict(USER))[1] == ("UserError", "", "FAILED")
 
 
 @pytest.mark.parametrize(("drill", "factor"), [("kill", 1), (None, 0.5**0.5)])
@@ -217,3 +220,66 @@ def test_long_signatures_take_little_room_and_stay_distinct(second_end: str, sto
     charged, stop_reason = charge(charged, NOW, verdict(USER, start + second_end))
     assert (stop_reason is not None) == stops
     assert len(repr(charged.failures)) < 1000
+
+
+def follow(before: Group, failure: Verdict, steps: list[int]) -> str:
+    """Fail at each step. Return a letter for each failure: restart, Lost or Failed."""
+    letters = ""
+    for step in steps:
+        before, stop = charge(replace(before, best_step=step, counted_step=step), NOW, failure)
+        letters += stop.outcome[0] if stop else "r"
+    return letters
+
+
+@pytest.mark.parametrize(
+    ("kind", "facts", "steps", "expected"),
+    [
+        pytest.param(INFRASTRUCTURE, {}, list(range(1, 60)), "r" * 59, id="kills with progress"),
+        pytest.param(MEMORY, {}, [*range(1, 9), 8], "r" * 8 + "F", id="a leak, until it allows no step"),
+        pytest.param(DISK, {"cause": Cause.DISK_FULL}, [5] * 30 + [6], "r" + "L" * 29 + "r", id="a full disk"),
+        pytest.param(INFRASTRUCTURE, {"cause": Cause.CANNOT_START}, [5] * 30, "r" * 5 + "L" * 25, id="no storage"),
+        pytest.param(INFRASTRUCTURE, {"drill": "kill"}, [5] * 30, "r" * 5 + "L" * 25, id="drills"),
+        pytest.param(INFRASTRUCTURE, {"signal": 11}, [5] * 7, "rrrrrLF", id="a segfault in two attempts"),
+        pytest.param(UNKNOWN, {"cause": Cause.HANG}, [5] * 4, "rrLF", id="a hang in two attempts"),
+        pytest.param(USER, {"cause": Cause.EXCEPTION}, [5, 6, 9, 9], "rrrF", id="an error that returns"),
+        pytest.param(USER, {"cause": Cause.EXIT_CODE}, [5, 5], "rF", id="an exit code"),
+        pytest.param(USER, {"cause": Cause.EXCEPTION}, [0], "F", id="a typo at the start"),
+        pytest.param(USER, {"cause": Cause.INCOMPLETE}, [5], "F", id="a known error"),
+    ],
+)
+def test_what_follows_with_default_settings(kind: FailureClass, facts: dict[str, Any], steps: list[int], expected: str) -> None:
+    assert follow(training(max_user_errors="auto"), replace(verdict(kind), **facts), steps) == expected
+
+
+@pytest.mark.parametrize("facts", [{"os_state": "D"}, {"exit_code": 1, "tail": "Connection refused"}])
+def test_a_script_that_has_trained_waits_for_a_disk_or_a_connection(facts: dict[str, Any]) -> None:
+    before = replace(training(), ranks=(replace(rank(1), **facts),))
+    assert follow(before, verdict(UNKNOWN), [5] * 30) == "rr" + "L" * 28
+
+
+@pytest.mark.parametrize(("signal", "end"), [(11, "LF"), (9, "LL")])
+def test_only_its_own_crashes_end_a_script_without_steps(signal: int, end: str) -> None:
+    assert follow(training(reports_steps=False), replace(verdict(INFRASTRUCTURE), signal=signal), [0] * 22) == "r" * 20 + end
+
+
+def test_a_leak_ends_a_script_that_starts_over() -> None:
+    assert follow(training(reports_steps=False), verdict(MEMORY), [90, 80, 85, 88]) == "rrrF"
+
+
+@pytest.mark.parametrize(
+    ("report", "start", "expected"),
+    [
+        (NEVER_RESTORES, StartKind.FIRST, "F"),
+        (DECLARED, StartKind.FIRST, "r"),
+        (DECLARED, StartKind.RESUMED, "r"),
+        (DECLARED, StartKind.STARTED_OVER, "F"),
+    ],
+)
+def test_only_a_job_that_resumes_gets_another_try(report: Any, start: StartKind, expected: str) -> None:
+    before = training(max_user_errors="auto").with_protection(report=report, starts=StartHistory(kind=start))
+    assert follow(before, replace(verdict(USER), cause=Cause.EXCEPTION), [5]) == expected
+
+
+def test_a_flood_of_failures_is_bounded_and_refills_no_other_budget() -> None:
+    after, _ = charge(training(past(USER, 1) + past(INFRASTRUCTURE, 500)), NOW, verdict(INFRASTRUCTURE))
+    assert [f.kind for f in after.failures] == [USER] + [INFRASTRUCTURE] * (20 + KEPT_FAILURES)

@@ -358,7 +358,7 @@ def test_a_spent_budget_ends_the_group() -> None:
     before = replace(TRAINS, spec=spec(max_infrastructure=0))
     decision = decide_group(before, ranks_seen(rank(0), KILLED), NOW)
     assert short(decision) == (Stage.SAVING, STOP, "BudgetSpent")
-    assert (decision.group.outcome, decision.group.incidents[-1].action) == (Outcome.FAILED, "stop")
+    assert (decision.group.outcome, decision.group.incidents[-1].action) == (Outcome.LOST, "relaunch")
 
 
 @pytest.mark.parametrize(("node_lost", "cause"), [(False, "agent_lost"), (True, "node_lost")])

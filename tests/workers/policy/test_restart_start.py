@@ -218,7 +218,7 @@ def test_a_recovery_that_ends_an_agent_each_time_is_given_up(stage: Stage) -> No
         now, turns = (died.group.not_before or now) + 1, turns + 1
         before = decide_group(died.group, look(status(0), status(1, incarnation=f"after turn {turns}"), catalog=(found(30),)), now).group
         assert turns < 20
-    assert (turns, before.outcome, before.reason) == (6, Outcome.FAILED, "NoProgress")
+    assert (turns, before.outcome, before.reason) == (6, Outcome.LOST, "NoProgress")
     assert now - NOW > 1 + 2 + 4 + 8, "each turn waits longer"
 
 

@@ -71,7 +71,7 @@ WAITS = rank(0, step_at=NOW - 10)
         (TRAINS, [ended(0, -9)], Stage.STOPPING, [("signal", 0, ALL)]),
         (TRAINS, [killed(1, launcher_lost=True)], Stage.STOPPING, [("launcher_lost", None, ALL)]),
         (replace(TRAINS, training=False), [killed(1)], Stage.STOPPING, [("signal", 1, ALL)]),
-        (training(max_infrastructure=1), [killed(1), killed(2)], Stage.SAVING, [("signal", 1, ALONE), ("signal", 2, "stop")]),
+        (training(max_infrastructure=1), [killed(1), killed(2)], Stage.SAVING, [("signal", 1, ALONE), ("signal", 2, "relaunch")]),
         (TRAINS, [serving(1, ended_at=NOW, exit_code=0)], Stage.SAVING, [("early_exit", 1, "stop")]),
         (training(steps=40), [ended(0)], Stage.FINISHING, []),
         (TRAINS, [ended(0), killed(1)], Stage.FINISHING, []),

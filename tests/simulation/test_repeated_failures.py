@@ -1,0 +1,43 @@
+"""Failures that repeat, through coordinator and server: when a job trains on, waits, or ends."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from orchestrator.core.pauses import is_long_pause
+from orchestrator.core.states import JobState
+from tests.simulation.driver import Run
+from tests.simulation.scenarios import run, training, trains_again, until
+from workers.policy import restart
+from workers.policy.causes import Cause
+from workers.policy.failing import launch_timeout
+
+__all__ = ["run"]
+pytestmark = pytest.mark.slow
+
+
+def test_a_job_that_gains_steps_outlasts_its_budgets(run: Run) -> None:
+    group = training(run)
+    for how in ["kill"] * 25 + ["bug"] * 3:
+        group.rank_fails(how, run.clock.now())
+        trains_again(run, group)
+    assert run.job(run.jobs[0]).attempt == 1
+
+
+def test_a_long_outage_frees_the_nodes_and_loses_no_step(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    group, (job_id,) = training(run), run.jobs
+    with monkeypatch.context() as outage:
+        outage.setattr(restart, "disturbance", lambda group, seen, now: replace(launch_timeout(now), cause=Cause.NETWORK))
+        pauses = []
+        for attempt in range(1, 11):
+            run.clock.at = run.job(job_id).turn.retry_at or run.clock.at
+            until(run, lambda number=attempt: run.job(job_id).attempt == number and run.job(job_id).turn.retry_at)
+            job = run.job(job_id)
+            assert (job.state, job.checkpoint_step, run.cluster.groups) == (JobState.PENDING, group.group.best_step, {})
+            pauses.append(round(job.turn.retry_at - run.clock.now()))
+    assert pauses == [5, 10, 20, 40, 80, 160, 320, 640, 900, 900]
+    assert sum(map(is_long_pause, run.store.events_after(job_id, 0, 1000))) == 1
+    run.service.resume(job_id)
+    until(run, lambda: run.job(job_id).state is JobState.RUNNING)
