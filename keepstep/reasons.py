@@ -99,6 +99,7 @@ class EventReason(StrEnum):
     STARTED_OVER = "StartedOver"  # a restart began the training again, or may have. The message says which, and how many steps that cost
     STATE_UNUSABLE = "StateUnusable"  # a snapshot, its copy on another node or a checkpoint is damaged or cannot be read
     FILES_KEPT = "FilesKept"  # a restarted script replaced or deleted files. You can download the old ones
+    FOLDERS_CLEANED = "FoldersCleaned"  # something removed files of the job from /dev/shm or /tmp, and KeepStep wrote its own again
     COMPONENT_RESTARTED = "ComponentRestarted"  # an agent, the coordinator or the ranks' rendezvous store restarted
 
     # Changing nodes

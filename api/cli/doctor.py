@@ -177,7 +177,7 @@ def _compare_versions(address: str) -> str:
         return f"{address} accepts connections, but its version is unknown: {error}"
     if mismatch:
         raise Problem(mismatch, "start Ray with this machine's versions on all nodes, as `keepstep head` does")
-    return f"{address} runs the same Ray and Python as this machine"
+    return f"{address} runs the same Ray and Python as this machine. Nodes from `ray start` need RAY_memory_monitor_refresh_ms=0"
 
 
 def _storage(settings: Settings) -> str:

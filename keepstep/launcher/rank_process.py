@@ -39,6 +39,7 @@ from keepstep.reasons import EventReason
 from keepstep.stages.arguments import RESUME_VARIABLE
 
 CANNOT_START = 125  # exit code of a rank whose own setup failed
+OOM_HANDICAP = 500  # thousandths of the memory that the kernel adds to a rank's own
 _PR_SET_PTRACER = 0x59616D61
 
 
@@ -66,6 +67,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
             write_error(error_file, ErrorReport(type(error).__name__, message, message, "before the first line", raised_by_keepstep=True))
         return CANNOT_START
     _allow_tracing()
+    _raise_oom_score()
     command = rank_command(config.framework, config.command, int(order.env.get("LOCAL_RANK", 0)))
     command = add_arguments(command, order.arguments)
     if order.arguments:
@@ -133,6 +135,14 @@ def _redirect_output(log: int) -> None:
     os.dup2(log, 2)
     if log > 2:
         os.close(log)
+
+
+def _raise_oom_score() -> None:
+    """Make the kernel kill a rank before its agent, which maps the snapshots of all ranks. Warm launchers have 1000, and still go first."""
+    score = Path("/proc/self/oom_score_adj")
+    with contextlib.suppress(OSError):
+        inherited = int(score.read_text())
+        score.write_text(str(max(inherited, min(999, inherited + OOM_HANDICAP))))
 
 
 def _allow_tracing() -> None:

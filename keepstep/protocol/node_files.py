@@ -90,6 +90,10 @@ class NodeFiles:
     def snapshot(self, rank: int | str, slot: int | str) -> Path:
         return self.shm / f"snap-{rank}-{slot}"
 
+    def slots_replaced(self) -> Path:
+        """Exists if a rank has found its snapshots removed, until the agent has seen it."""
+        return self.shm / "slots-replaced"
+
     def sketch(self, rank: int, slot: int) -> Path:
         return self.shm / f"sketch-{rank}-{slot}"
 

@@ -20,7 +20,10 @@ class RoundFiles:
         """Return None until the first round begins."""
         if not os.access(self._verdict_name, os.F_OK):
             return None
-        file = os.open(self._verdict_name, os.O_RDONLY)  # a snapshot asks several times, and ``open`` takes far longer
+        try:
+            file = os.open(self._verdict_name, os.O_RDONLY)  # a snapshot asks several times, and ``open`` takes far longer
+        except FileNotFoundError:  # a cleaner was faster
+            return None
         try:
             return Verdict(*map(int, os.read(file, 256).split()))
         finally:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import mmap
 import os
 import struct
+import weakref
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -38,6 +39,7 @@ class MetricBuffer:
     def __init__(self, shm: Path, generation: int, warn: Callable[[str, str], None], continues: bool = False) -> None:
         self._path, self._warn = NodeFiles(shm).metrics(generation), warn
         self._numbers: dict[str, int] = {}
+        self._descriptor: int | None = None
         self._reserved = self._step = 0
         self._continues = continues and self._path.exists()
 
@@ -63,7 +65,10 @@ class MetricBuffer:
 
     def _grow(self, step: int) -> None:
         """Reserve memory before using it, so that a full /dev/shm raises OSError instead of causing SIGBUS."""
-        with open(self._path, "r+b" if self._reserved or self._continues else "w+b") as file:
+        if self._descriptor is None:  # it stays open, because a cleaner may remove the file
+            self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | (0 if self._continues else os.O_TRUNC), 0o666)
+            weakref.finalize(self, os.close, self._descriptor).atexit = False
+        with open(self._descriptor, "r+b", closefd=False) as file:
             os.posix_fallocate(file.fileno(), 0, VALUES_AT + (self._reserved + GROWTH) * VALUE.size)
             if not self._reserved:
                 file.truncate(VALUES_AT + CAPACITY * VALUE.size)

@@ -120,6 +120,8 @@ class Snapshots:
         """Call it after each step. Raises NoRoomForSnapshots."""
         if self.writer is None:
             return
+        if self.writer.has_removed_slots:
+            self.land()
         stage, board, every = self._stage, self._reporter.board, self._environment.every_steps
         assert board is not None
         step, flight = stage.job_steps, self.background.flight
@@ -199,7 +201,7 @@ class Snapshots:
         self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
 
     def land(self) -> None:
-        """Wait for the copy in the background, if there is one. Only then is ``writer`` up to date."""
+        """Wait for the copy in the background, if there is one, and undo a cleaning. Only then is ``writer`` up to date."""
         if flight := self.background.land():
             assert self.writer is not None
             if self.writer.newest == (step := flight.draft.header.step):
@@ -210,6 +212,8 @@ class Snapshots:
                 self.interval.observe_backlog(flight.backlog_s)
             if self.background.is_typical and not flight.draft.cold:
                 self.interval.observe_stall(self._start_s + flight.stall_s)
+        if self.writer is not None:
+            self.writer.recreate_slots()
         self._say_why_copies_block()
 
     def _say_why_copies_block(self) -> None:

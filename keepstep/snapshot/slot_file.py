@@ -15,6 +15,7 @@ import xxhash
 from keepstep.snapshot.copying import Copier
 from keepstep.snapshot.download import PageLock
 from keepstep.snapshot.plan import Plan
+from keepstep.snapshot.room import MARGIN, free_bytes
 from keepstep.snapshot.slots import (
     AT_PINNED,
     AT_STATE,
@@ -34,7 +35,7 @@ _WORDS = struct.Struct("<II")  # state and pinned
 
 class SlotFile:
     def __init__(self, path: Path) -> None:
-        self.path = path
+        self.path, self._name = path, os.fsencode(path)
         self.memory: mmap.mmap | None = None
         self.capacity = 0
         self.header = read_header(path) or NOTHING
@@ -45,6 +46,25 @@ class SlotFile:
     @property
     def exists(self) -> bool:
         return self.header is not NOTHING
+
+    @property
+    def is_removed(self) -> bool:
+        return self.exists and not os.access(self._name, os.F_OK)
+
+    def recreate(self) -> None:
+        """Copy a removed slot into a new file. Give it up if it was never mapped, or if memory has no room for both. Raises OSError."""
+        old, size = self.memory, self.capacity
+        if old is None or free_bytes(self.path.parent) < size * MARGIN:
+            self.drop()
+            return
+        try:
+            self._map(size)
+        except OSError:
+            self.drop()
+            return
+        assert self.memory is not None
+        self.memory[HEADER:size] = memoryview(old)[HEADER:]
+        self.memory[:HEADER] = old[:HEADER]  # last, because it makes the slot complete
 
     def refresh(self) -> None:
         """Update the header, because an agent may have changed it."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.round_files import RoundFiles
 from keepstep.snapshot import slot_rule
 from keepstep.snapshot.admission import slots_that_fit
@@ -37,6 +38,7 @@ from keepstep.snapshot.third_slot import ThirdSlot
 
 ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
 ROUND_POLL_S = 0.002
+FOLDER_WAIT_S = 10.0  # for the agent to replace a folder that a cleaner has removed
 UNPIN_WAIT_S = 3.0  # for the coordinator to collect the verdicts on a resume
 HELD_WAIT_S = 120.0  # for the checkpoint of a held step, if the last snapshot needs its slot
 
@@ -58,6 +60,12 @@ class Written:
     cold: bool
 
 
+def _find_owner(folder: Path) -> int | None:
+    with contextlib.suppress(OSError):
+        return folder.lstat().st_uid
+    return None
+
+
 class SnapshotWriter:
     """Writes the snapshots of one rank. ``restored`` is the newest step from before this generation; newer snapshots are discarded."""
 
@@ -73,6 +81,8 @@ class SnapshotWriter:
         self._frozen = Frozen(frozen_in(shm, place.rank, restored))
         self.bytes_written = 0  # by the last snapshot; a slot keeps what has not changed
         self._shm, self._rounds = shm, RoundFiles(shm)
+        self._verdict: slot_rule.Verdict | None = None  # stays valid if a cleaner removes its file
+        self._owner, self._folder_wait_s = _find_owner(shm), FOLDER_WAIT_S
         self.shape_changes = 0  # number of times that the state's structure changed
         self.size = 0  # size in bytes of the last slot that was admitted
         self.limit = SLOTS  # number of slots that fit into memory
@@ -80,11 +90,36 @@ class SnapshotWriter:
 
     def verdict(self) -> slot_rule.Verdict | None:
         """Return what the agents' rounds have settled, or None if this rank takes part in none."""
-        verdict = self._rounds.verdict()
+        verdict = self._verdict = self._rounds.verdict() or self._verdict
         if verdict is None and any(slot.header.large for slot in self._slots) and self._rounds.has_bell:
             self._rounds.ring()
             return slot_rule.Verdict()
         return verdict
+
+    @property
+    def has_removed_slots(self) -> bool:
+        return any(slot.is_removed for slot in self._slots)
+
+    def recreate_slots(self) -> None:
+        """Bring back the slots that a cleaner has removed, with their steps and pins. Call it between snapshots."""
+        if not (self.has_removed_slots and self._await_folder()):
+            return
+        with contextlib.suppress(OSError):  # the cleaner is still at work, so the next step tries again
+            for slot in sorted(self._slots, key=lambda slot: slot.header.sequence):  # without room, the oldest makes some
+                if slot.is_removed:
+                    slot.recreate()
+            NodeFiles(self._shm).slots_replaced().touch()
+        self.newest = max(self.list_steps(), default=0)
+        if self.verdict() is not None:
+            self._rounds.ring()
+
+    def _await_folder(self) -> bool:
+        """Return whether our folder exists. Another user may have taken its name. Only the first call waits in vain."""
+        deadline = time.monotonic() + self._folder_wait_s
+        while not (is_ours := _find_owner(self._shm) == self._owner) and time.monotonic() < deadline:
+            time.sleep(ROUND_POLL_S)
+        self._folder_wait_s = FOLDER_WAIT_S if is_ours else 0.0
+        return is_ours
 
     def list_steps(self) -> list[int]:
         """Return the steps of the complete snapshots."""

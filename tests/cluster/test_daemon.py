@@ -204,7 +204,7 @@ def test_its_workers_import_nothing_from_the_current_folder_of_a_driver(
     monkeypatch.chdir(tmp_path)
     path, folder = _ask(cluster, "answer = ray.get(ray.remote(lambda: (sys.path, os.getcwd())).remote(), timeout=30)")
     assert {"", ".", str(tmp_path), folder}.isdisjoint(path)
-    assert folder == cluster.temp_dir
+    assert folder == "/"
 
 
 def test_a_lost_node_stays_in_view(cluster: embedded_cluster.Cluster, nodes: RayCluster) -> None:

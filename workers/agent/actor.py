@@ -10,12 +10,11 @@ import asyncio
 import contextlib
 import os
 import signal
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, TypeVar
 
 from keepstep.protocol.report import Source
-from keepstep.rank.strangers import TRUSTED_NETWORKS, trust
 from keepstep.snapshot.format import NodeShare
 from keepstep.snapshot.slots import discard_newer, pin, unpin
 from workers.agent.gpu_memory import GpuOccupied
@@ -136,11 +135,6 @@ class Agent(Supervisor):
             return self.address, await self.ranks.stores.open(order.generation, self.address), True, self.ranks.stores.secret
         return self.address, self.ranks.master_port.reserve(order.generation, self.address, 1)[0], False, ""
 
-    def _trust(self, hosts: Sequence[str]) -> None:
-        """Let the job's other machines connect. Never list this one: that would admit all its users."""
-        self._make_folders()
-        trust(self.shm, (host for host in hosts if host not in self.addresses), os.environ.get(TRUSTED_NETWORKS, ""))
-
     @_handles(PrepareFiles)
     async def prepare_files(self, order: PrepareFiles) -> tuple[str, ...] | None:
         if not await self._reaches_files():
@@ -204,7 +198,8 @@ class Agent(Supervisor):
         staged = staged_name(order.restore.url) if order.restore.url else None
         self.recorder.check.launched(self.spec, order.generation, order.restore.step if 0 in self.ranks.numbers else 0)
         self.ranks.launch(order, staged)
-        self._run_in_background(in_thread(remove_old, self.ranks.logs, self.spec.processes_on(self.index), order.generation))
+        if self._log_retention.take_turn(self.spec.processes_on(self.index), self.ranks.printed_bytes):
+            self._run_in_background(in_thread(remove_old, self.ranks.logs, self.spec.processes_on(self.index), order.generation))
         if 0 in self.ranks.numbers and self._serves_store:  # open the next generation's store before it is needed
             asyncio.get_running_loop().call_later(0.2, self._open_next_store, order.generation + 1)
         self._changed()

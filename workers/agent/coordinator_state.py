@@ -48,6 +48,10 @@ class StateKeeper:
     def adopt(self, nodes: tuple[NodePlace, ...]) -> None:
         self.kept = replace(self.kept, nodes=nodes)
 
+    def forget_file(self) -> None:
+        """Count the file as ``behind``, because it may have been removed."""
+        self._written = Kept()
+
     @property
     def behind(self) -> bool:
         """Return whether the file lacks the newest state."""

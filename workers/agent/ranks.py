@@ -143,6 +143,11 @@ class Ranks:
         checkpoints, temporary = local_path(self.spec.storage_url), self.job_variables.get("TMPDIR") or str(self.tmp)
         self._folders = [str(cwd), self.saved, *([str(checkpoints)] if checkpoints else []), temporary, str(self.shm)]
 
+    async def kill_launcher(self) -> None:
+        """Kill the launcher and its ranks. The agent starts a new one."""
+        if self._link.process is not None:
+            await self._link.kill(STOP_S)
+
     def _launcher_environment(self, of_job: dict[str, str], cwd: Path) -> dict[str, str]:
         nccl_file = configures_interface({**os.environ, **of_job}, cwd, in_container=bool(self.runtime.prefix))
         spec = replace(self.spec, env=of_job)
@@ -483,6 +488,19 @@ class Ranks:
             if (note := (number, EventReason.RECORD_INCOMPLETE, text)) not in self.notes:
                 self.notes.append(note)
         return bool(new_notes)
+
+    @property
+    def printed_bytes(self) -> int:
+        """The output of all earlier generations."""
+        return self._log_pump.closed_bytes
+
+    def list_status_pages(self) -> list[Path]:
+        """Return the files of the running ranks' status pages."""
+        return [self._files.status_page(number) for number in self.pids() if self._ranks[number].board]
+
+    def link_status_pages(self) -> None:
+        for number in self.pids():
+            self._ranks[number].link_status_page()
 
     def training_board(self, number: int) -> StatusPage | None:
         """Return the status page of a rank that is running and has reported a step."""

@@ -13,7 +13,7 @@ import logging
 import os
 import time
 import uuid
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,11 +21,12 @@ from typing import Any
 from keepstep.accelerators.confinement import confine_variables
 from keepstep.frameworks.registry import FRAMEWORKS, base_of, strategy_of
 from keepstep.launcher.process_tree import adopt_orphans
-from keepstep.rank.strangers import report_strangers_at
+from keepstep.rank.strangers import TRUSTED_NETWORKS, report_strangers_at, trust
 from keepstep.reasons import EventReason
 from workers.agent.compiled_kernels import CompiledKernels
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.execs import Execs
+from workers.agent.folder_watch import FolderWatch
 from workers.agent.gpu_memory import GpuMemory
 from workers.agent.isolation import isolate
 from workers.agent.job_files import JobFiles
@@ -49,6 +50,7 @@ from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import FailureClass, NodePlace
 from workers.contract.orders import Adopt
 from workers.contract.secrets import Secrets
+from workers.logs.retention import RetentionSchedule
 from workers.metrics.recorder import MetricRecorder
 from workers.preparation.context import CannotPrepare, ChangedInput, Preparation, UnusableJob
 from workers.preparation.node import prepare_node
@@ -70,6 +72,7 @@ _log = logging.getLogger(__name__)
 
 STARTUP_POLL_S = 0.02  # how often we read status pages while ranks start
 TRAINING_POLL_S = 0.1  # while they train; each reading takes a millisecond, and the launcher reports their end
+FOLDER_POLL_S = 0.25
 STRANGER_POLL_S = 2.0  # the kernel's table of sockets takes milliseconds to read
 PREPARE_PAUSES_S = (1.0, 4.0)  # between attempts to create the working directory
 
@@ -132,10 +135,13 @@ class Supervisor:
         self.recorder = MetricRecorder(self.shm, spec.storage_url, spec.attempt, self.ranks.mask.text, self.storage.require_mounted)
         self.recorder.start()
         self.profiling = Profiling(self.ranks)
+        self._log_retention = RetentionSchedule()
         self.execs = Execs(self.ranks)
         self.files = JobFiles(self.ranks, self._changed, self.preparation.find_parent_url)
         self.kernels = CompiledKernels(self.ranks)
         self.gpu_memory = GpuMemory(self.ranks)
+        self.folders = FolderWatch(self.ranks, place.label)
+        self._trusted: Sequence[str] = ()
         self.inbox = Inbox()
         self.relay: Relay | None = None  # of a generation that resizes
         self.port = Port(address, self.inbox.receive)
@@ -147,6 +153,7 @@ class Supervisor:
         self._adoption = Adopt((0, 0), (), ())  # the newest such order
         self._adopt(replace(spec, nodes=self.keeper.kept.nodes or spec.nodes))
         self._tasks = [asyncio.create_task(t) for t in (self._prepare(), self._watch(), self._exit_without_leader(), self.kernels.keep())]
+        self._tasks.append(asyncio.create_task(self._watch_folders()))
         if strategy_of(spec.framework, spec.strategy).peer_variables:
             self._tasks.append(asyncio.create_task(self._watch_ports()))
         if spec.resources.nodes > 1:
@@ -193,6 +200,7 @@ class Supervisor:
                 if self.spec.warm and not self.spec.in_container:  # a container belongs to one job
                     self.ranks.warm = WarmLauncher(node_folder(), base_of(self.spec.framework), self.ranks.runtime, self._cgroups)
                 self._make_folders()
+                self.folders.hold()
                 self.ranks.start_launcher(work)
                 self._work = work
                 break
@@ -230,6 +238,21 @@ class Supervisor:
                     self._severed = broken[0]
                     self._run_in_background(self._stop(self.ranks.generation))  # it verifies snapshots, and probes must go on
                 self._changed()
+
+    async def _watch_folders(self) -> None:
+        """Repair the node's folders after a cleaning. Waiting for a second look lets the cleaner finish."""
+        cleaned = None
+        while not self._closed:
+            rounds = self.redundancy.rounds
+            before, cleaned = cleaned, self.folders.find_cleaned(*(rounds.list_files() if rounds else ()))
+            if before and cleaned:
+                with contextlib.suppress(OSError):  # the next look tries again; SavingOverdue reports a lasting failure
+                    self._trust(self._trusted)
+                    self.keeper.forget_file()
+                    if rounds:
+                        rounds.recreate_files()
+                    await self.folders.finish_repair(cleaned)
+            await asyncio.sleep(FOLDER_POLL_S)
 
     async def _watch_ports(self) -> None:
         """Report strangers at the servers of TensorFlow and JAX. These open their ports themselves, so no gate can stand before them."""
@@ -293,6 +316,12 @@ class Supervisor:
             raise RuntimeError("this agent is closed and starts nothing any more")
         make_folders(self.mark)
 
+    def _trust(self, hosts: Sequence[str]) -> None:
+        """Let the job's other machines connect. Never list this one: that would admit all its users."""
+        self._make_folders()
+        trust(self.shm, (host for host in hosts if host not in self.addresses), os.environ.get(TRUSTED_NETWORKS, ""))
+        self._trusted = hosts
+
     def status(self) -> AgentStatus:
         stopped = self.survey.generation >= self.ranks.generation and not self.ranks.living
         if self.ranks.living:
@@ -352,6 +381,7 @@ class Supervisor:
             with contextlib.suppress(Exception):
                 await work
 
+        self._tasks = [task for task in self._tasks if not task.done()]
         self._tasks.append(asyncio.create_task(quietly()))
 
     async def _stop(self, generation: int) -> None:
@@ -395,6 +425,7 @@ class Supervisor:
         self.files.close()
         self.kernels.close()
         self.gpu_memory.close()
+        self.folders.held.release()
         await asyncio.to_thread(remove_folders, f"{self.spec.key}.{self.index}")  # first, because this process may be killed at any moment
         await asyncio.to_thread(self.ranks.settle)
         await self.files.settle(LOG_FLUSH_S)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import glob
+import os
 import signal
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -98,6 +100,18 @@ class WatchedRank:
         )
         if board.failed_at is not None:  # after a GPU error, the process may never exit
             self.report = replace(self.report, last_words=self.last_words.explaining(board.failed_at, self.report.step_at))
+
+    def link_status_page(self) -> None:
+        """Give a removed status page its name back, for code that opens it later. The processes that have mapped it would miss a copy.
+
+        The rank's descriptor comes first, because a job with a Unix user cannot open those of its agent."""
+        path = NodeFiles(self.shm).status_page(self.report.rank)
+        for pid in (self.report.pid, os.getpid()):
+            for descriptor in glob.glob(f"/proc/{pid}/fd/*"):
+                with contextlib.suppress(OSError):
+                    if os.readlink(descriptor) == f"{path.resolve()} (deleted)":
+                        path.symlink_to(descriptor)
+                        return
 
     def _read_verdict(self) -> None:
         """Call it after reading the status page, so that no step is reported before its verdict."""

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from ray.exceptions import ActorDiedError, RayActorError, RayTaskError
+from ray.exceptions import ActorDiedError, OutOfMemoryError, RayActorError, RayTaskError
 
 from keepstep.reasons import EventReason
 from workers.agent.address import NodeGone, address_of
@@ -148,7 +148,9 @@ class Agents:
             except TimeoutError:
                 self._missed(index, died=False)
                 await self._look_for_node(index)
-            except (ActorDiedError, LookupError):
+            except (ActorDiedError, OutOfMemoryError, LookupError) as error:
+                if isinstance(error, OutOfMemoryError):
+                    self.seen[index] = replace(self.seen[index], killed_for_memory=True)
                 await self._look_for_node(index)  # first, so that a lost node is not reported as a lost agent
                 self._missed(index, died=True)
                 await self._replace_agent(index)

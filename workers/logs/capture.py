@@ -67,6 +67,7 @@ class LogPump:
         self._parts = remote.parts if remote else LogParts
         self._problem = problem
         self._mask = mask
+        self.closed_bytes = 0  # of all logs that have ended
         self._streams: dict[int, _RankStream] = {}  # by rank
         self._by_fd: dict[int, _RankStream] = {}
         self._unstored: set[_RankStream] = set()
@@ -112,6 +113,7 @@ class LogPump:
         self._read_pipe(stream, 16 * PIPE_BYTES, QUEUE_BYTES + 16 * PIPE_BYTES)
         with stream.lock:
             self._end_stream(stream)
+        self.closed_bytes += stream.read
         self._notify_writer(stream)
 
     def settle(self, seconds: float) -> bool:

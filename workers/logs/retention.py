@@ -14,7 +14,23 @@ from workers.logs.parts import PART_BYTES
 from workers.logs.times import SUFFIX
 
 RANK_BYTES = 8 * PART_BYTES  # four generations with both parts full
+CHECK_BYTES = 1 << 20  # of new output between two checks
 GONE = f"[keepstep: this log was removed, because the logs of a rank may take {RANK_BYTES >> 20} MiB in total]\n".encode()
+
+
+class RetentionSchedule:
+    """``remove_old`` looks at every generation. At each launch, it would make each recovery slower than the one before."""
+
+    def __init__(self) -> None:
+        self._ranks: Sequence[int] = ()
+        self._output = 0
+
+    def take_turn(self, ranks: Sequence[int], output: int) -> bool:
+        """Return whether to check now. ``output``: the bytes that this node's ranks have printed in all."""
+        if ranks == self._ranks and output - self._output < CHECK_BYTES:
+            return False
+        self._ranks, self._output = ranks, output
+        return True
 
 
 def remove_old(home: Path, ranks: Sequence[int], generation: int) -> None:

@@ -88,6 +88,8 @@ def node_verdict(group: Group, seen: Observation, index: int, now: float) -> Ver
 def _agent_verdict(group: Group, agent: AgentSeen, now: float) -> Verdict:
     node, at = group.place(agent.index).node_id, min(agent.missing_since or now, now)
     evidence = f"the agent on node {group.place(agent.index).label} was lost{_meanwhile(group) or ', and its ranks with it'}"
+    if agent.killed_for_memory:
+        evidence += ". Ray killed it because the node was low on memory. Start Ray with RAY_memory_monitor_refresh_ms=0 on all nodes"
     drill = "agent" if any(r.drill == "agent" for r in (agent.status.ranks if agent.status else ())) else None
     return Verdict(FailureClass.INFRASTRUCTURE, Cause.AGENT_LOST, None, evidence, f"agent_lost {agent.index}", at, drill=drill, node=node)
 

@@ -36,6 +36,7 @@ from workers.policy.checkpoint_actions import CheckpointState, Result, Task
 AGENT_LOST_S = 3.0  # an agent that does not respond for this long is gone
 AGENT_PAUSED_S = 15.0  # the same while Ray says that it is alive: its ranks keep training
 AGENT_RETURN_S = 45.0  # if no new agent runs by then, the node is lost
+ONE_CLEANING_S = 60.0  # files that vanish within this time, on any nodes, get one event
 REPEAT_S = 1.0  # repeat an action this often until its effect is visible
 KEPT_EVENTS = 200
 KEPT_RECORDS = 200  # of checkpoints
@@ -482,6 +483,7 @@ class AgentSeen:
     alive: bool = False
     heard_at: float | None = None
     ranks_ended_by: float | None = None  # if ``node_lost``: when its ranks have certainly ended
+    killed_for_memory: bool = False  # by Ray's memory monitor
 
 
 @dataclass(frozen=True)

@@ -35,9 +35,11 @@ from workers.policy.fetching import await_state, ranks_wait
 from workers.policy.group import (
     AGENT_LOST_S,
     AGENT_RETURN_S,
+    ONE_CLEANING_S,
     REPEAT_S,
     Decision,
     Group,
+    Note,
     Observation,
     Stage,
     Turn,
@@ -113,11 +115,17 @@ def _end_must_wait(group: Group, seen: Observation, now: float) -> bool:
     return seen.end is not None and seen.end.save and changing and now - seen.end.at < SETTLE_S
 
 
+def is_known_cleaning(group: Group, note: Note, now: float) -> bool:
+    """Return whether another node has just reported that its folders were cleaned."""
+    recent = (event.reason for event in group.events if now - event.at < ONE_CLEANING_S)
+    return note.reason == EventReason.FOLDERS_CLEANED and note.reason in recent
+
+
 def _remember(group: Group, seen: Observation, now: float) -> Group:
     """Record notes as events, and keep the newest rank reports and the best step."""
     group = replace(group, since=group.since + seen.lapse_s, fence=max(group.fence, seen.fence))
     for note in seen.notes:
-        if is_needless_jump(group, note):
+        if is_needless_jump(group, note) or is_known_cleaning(group, note, now):
             continue
         if not (note.again and any((e.reason, e.message, e.rank) == (note.reason, note.text, note.rank) for e in group.events)):
             group = group.say(now, note.reason, note.text, note.rank, note.generation)

@@ -77,6 +77,11 @@ class Parity:
         for call in calls:
             call.result()
 
+    def free_removed(self) -> None:
+        """Free the memory of files that a cleaner has removed. Call it while nothing is being protected."""
+        for file in (file for pair in self._files for file in pair if not file.path.exists()):
+            file.memory = memoryview(b"")
+
     def drop_other_sizes(self) -> None:
         """Free the parity of another number of ranks, even if it is kept. Call it once a newer step is safe."""
         with self._lock:

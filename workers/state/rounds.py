@@ -26,12 +26,14 @@ from workers.state.parity import Damaged, Parity
 from workers.state.port import Port
 from workers.state.round_rules import Answer, Call, Root, collected, decide, merged, oldest_usable
 from workers.system.background import start_thread
+from workers.system.descriptors import closing
 
 HOLD_S = 2.0  # a node answers after this long even without news, which shows that it is alive
 SILENCE_S = 10.0
 PAUSE_S = 0.1  # after a node did not answer
 RETRY_PARITY_S = 1.0
 STUCK_S = 60.0  # without an answer of all nodes, before we warn
+NO_RING = b"?"  # wakes the thread that reads a removed bell
 
 UNPROTECTED = "Parity does not protect the newest steps, so losing a node may cost all steps since the last checkpoint. The reason: {}"
 STUCK = "No step has become safe for {:.0f} s, so a failure costs more steps than usual. An agent does not answer: {}"
@@ -91,15 +93,31 @@ class Rounds:
         if self._parity:
             self._parity.interrupt()
 
+    def list_files(self) -> list[Path]:
+        """Return the files that must exist."""
+        files = NodeFiles(self._shm)
+        return [files.bell(), files.verdict()] if self.call else [files.bell()]
+
+    def recreate_files(self) -> None:
+        """Undo a cleaning. The next round writes new parity. Raises OSError."""
+        with self._news:
+            if self.call:
+                self._files.publish(self.call.verdict)
+            if not self._files.has_bell:
+                with closing(self._files.install_bell()) as new, closing(os.dup(self._bell)) as old:
+                    os.dup2(new, self._bell, inheritable=False)
+                    os.write(old, NO_RING)
+
     def _listen(self) -> None:
         running = None
-        while os.read(self._bell, 4096):
+        while rings := os.read(self._bell, 4096):
             with self._news:
                 if self._ended.is_set():
                     os.close(self._bell)
                     return
                 self._news.notify_all()
-            running = running or start_thread(self._lead if self._seat.parent is None else self._ask_parent)
+            if rings != NO_RING:
+                running = running or start_thread(self._lead if self._seat.parent is None else self._ask_parent)
 
     def _ask_parent(self) -> None:
         assert self._seat.parent is not None
@@ -175,6 +193,7 @@ class Rounds:
     def _protect(self, parity: Parity, call: Call) -> None:
         self._ended.wait(RETRY_PARITY_S if call.attempt > 1 else 0)
         with self._protecting:
+            parity.free_removed()
             self._check_room(call.verdict.agreed)
             parity.protect(call.verdict.agreed)
 

@@ -10,9 +10,10 @@ from dataclasses import replace
 from functools import cache
 from typing import Any
 
-from sqlalchemy import Connection, Table, and_, bindparam, insert, or_, update
+from sqlalchemy import Connection, Table, and_, bindparam, delete, insert, or_, select, update
 from sqlalchemy.dialects import postgresql, sqlite
 
+from keepstep.reasons import EventReason
 from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.rows import clean, row
 from orchestrator.adapters.db.tables import CHECKPOINTS, EVENTS, JOBS, LABELS, REFERENCES, SECRETS
@@ -20,6 +21,8 @@ from orchestrator.core.model import Event, Job
 from orchestrator.core.references import DataReference
 from orchestrator.errors import Conflict
 from workers.contract.messages import CheckpointCheck
+
+KEPT_COMMIT_EVENTS = 1000  # of a job; no other event repeats while all is well
 
 
 def guarded_update(connection: Connection, job: Job, names: Sequence[str]) -> Job:
@@ -63,6 +66,9 @@ def insert_events(connection: Connection, job: Job, events: Sequence[Event]) -> 
     insert_new(
         connection, EVENTS, [row(EVENTS, event) | {"member_of": job.member_of} for event in events], ("job_id", "source", "source_seq")
     )
+    if any(event.reason == EventReason.CHECKPOINT_COMMITTED for event in events):
+        commits = select(EVENTS.c.id).filter_by(job_id=job.id, reason=str(EventReason.CHECKPOINT_COMMITTED))
+        connection.execute(delete(EVENTS).where(EVENTS.c.id.in_(commits.order_by(EVENTS.c.id.desc()).offset(KEPT_COMMIT_EVENTS))))
 
 
 def record_check(connection: Connection, job_id: str, check: CheckpointCheck) -> None:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from orchestrator.adapters.ray.driver_client import ClusterAddress, Driver
+from orchestrator.adapters.ray.session_folder import empty_if_large
 from orchestrator.core.model import GroupView, Node
 from orchestrator.core.scheduling.demand import Demand
 from orchestrator.errors import ClusterGone, Unavailable
@@ -156,6 +157,7 @@ class RayCluster:
 
     def check(self) -> float:
         """Check the connection, and reconnect if it is lost. Return the seconds until the next check."""
+        empty_if_large(self._log)
         driver = self._driver
         if driver is not None:
             proof = self._home.gone()

@@ -61,7 +61,8 @@ class Driver:
         self._silence = (-1, 0.0)  # messages received before it, monotonic start time; the next message ends the silence
         ours, theirs = socket.socketpair()
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_S, 0))
-        with theirs, open(log, "wb", opener=private_file) as output:
+        with theirs, open(log, "ab", opener=private_file) as output:
+            output.truncate(0)
             self._process = subprocess.Popen(
                 [sys.executable, *PROGRAM, str(theirs.fileno())],
                 pass_fds=[theirs.fileno()],

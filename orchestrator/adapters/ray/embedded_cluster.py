@@ -336,7 +336,7 @@ def _begin(state_dir: Path, cluster: Cluster, numbers: Iterable[int]) -> subproc
             stdout=subprocess.PIPE,
             stderr=log,
             text=True,
-            cwd=cluster.temp_dir,
+            cwd="/",  # no worker could start in a folder that a cleaner has removed
             env=_environment(state_dir, cluster),
             start_new_session=True,  # so that Ctrl-C in the server's terminal does not reach it
         )

@@ -44,6 +44,7 @@ from workers.system.processes import clean_up_groups
 
 _log = logging.getLogger(__name__)
 
+LISTED_PER_S = 200  # reservations, on average, in the search for orphans
 REPORT_S = 2.0
 DRILL_S = 20.0  # one kind of drill reads and writes storage
 EXEC_S = 5.0
@@ -65,6 +66,7 @@ class RayGroups:
     def __init__(self, wake: Callable[[], None], namespace: str, here: bool, warm: tuple[str, ...]) -> None:
         """``here``: the whole cluster runs on this machine, so orphans can be cleaned up without Ray tasks."""
         self._wake, self._warm = wake, warm
+        self._reservations: tuple[list[str], float] = [], 0.0  # their names, and until when these serve
         self._orphans = Orphans(namespace)
         self._sweeps = Sweeps(_begin_here, _done_here) if here else Sweeps(_begin_sweep, _swept)
         self._placed: dict[str, set[str]] = {}  # group being removed: its nodes, because its placement groups are removed first
@@ -119,11 +121,16 @@ class RayGroups:
 
     def existing(self) -> set[tuple[str, int]]:
         """Return (job id, attempt) of every group that still has anything in Ray or on a node."""
-        return answer(lambda: self._existing_in_ray() | _keys(f"{key}." for key in self._orphans.groups()))
+        return answer(lambda: self._existing_in_ray(may_lag=True) | _keys(f"{key}." for key in self._orphans.groups()))
 
-    def _existing_in_ray(self) -> set[tuple[str, int]]:
+    def _existing_in_ray(self, may_lag: bool = False) -> set[tuple[str, int]]:
+        """``may_lag``: new reservations may be missing. Ray lists all that it ever had, which gets too slow for each pass."""
         found = _keys(ray.util.list_named_actors())
-        names = [group["name"] for group in ray.util.placement_group_table().values() if group["state"] != "REMOVED"]
+        names, valid_until = self._reservations
+        if not may_lag or time.monotonic() >= valid_until:
+            table = ray.util.placement_group_table().values()
+            names = [group["name"] for group in table if group["state"] != "REMOVED"]
+            self._reservations = names, time.monotonic() + len(table) // LISTED_PER_S
         return found | _keys(name for name in names if _keys([name]) - found and _is_ours(name))
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from typing import Any
 
-from orchestrator.adapters.ray import node_processes
+from orchestrator.adapters.ray import node_processes, session_folder
 from orchestrator.adapters.ray.local_gpus import CUDA, HIP, gpus_of_node, shortage, usable_gpus
 
 LOOPBACK = "127.0.0.1"
@@ -43,7 +45,9 @@ def main() -> None:
     # The head offers no CPUs, so only coordinators run there.
     address = wanted["address"]
     if not address:
-        address = start(node_name="head", temp_dir=wanted["temp_dir"], num_cpus=0, num_gpus=0, gcs_server_port=0).gcs_address
+        head = start(node_name="head", temp_dir=wanted["temp_dir"], num_cpus=0, num_gpus=0, gcs_server_port=0)
+        _tend_folder(head)
+        address = head.gcs_address
     sockets = (Path(wanted["temp_dir"]) / "session_latest").resolve() / "sockets"
 
     def join(number: int) -> None:
@@ -64,6 +68,11 @@ def main() -> None:
     with ThreadPoolExecutor() as pool:
         list(pool.map(join, wanted["nodes"]))
     os.write(output, json.dumps({"address": address}).encode())
+
+
+def _tend_folder(head: Any) -> None:
+    (control_service,) = head.all_processes["gcs_server"]
+    subprocess.Popen([sys.executable, "-P", "-m", session_folder.__name__, head.get_session_dir_path(), str(control_service.process.pid)])
 
 
 def _gpus() -> tuple[str, list[str] | None]:

@@ -5,7 +5,6 @@ Its processes end with this one. So whatever supervises this process, such as sy
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import tempfile
@@ -21,8 +20,8 @@ import psutil
 from orchestrator.adapters.ray import node_processes, tls
 from orchestrator.adapters.ray.existing import check_reachable
 from orchestrator.adapters.ray.session import ray_environment
+from orchestrator.adapters.ray.session_folder import SessionFolder
 from orchestrator.errors import Unavailable
-from workers.system.descriptors import closing
 from workers.system.private_files import make_private
 
 CHECK_INTERVAL_S = 0.5
@@ -58,8 +57,10 @@ def run(machine: Machine, stop: threading.Event, ready: Callable[[str], None], h
         tls.prepare_process(head, machine.address, temp_dir.with_name("worker.pem" if head else "head.pem"))
         node = _start(machine, str(temp_dir), head, port)
         try:
+            folder = SessionFolder(temp_dir.parent, Path(node.get_session_dir_path()))
             ready(node.gcs_address)
             while not stop.wait(CHECK_INTERVAL_S):
+                folder.tend()
                 if ended := node.dead_processes():
                     kind, process = ended[0]
                     raise Unavailable(f"ray: {kind} ended with exit code {process.returncode}; its log is in {node.get_logs_dir_path()}")
@@ -97,11 +98,7 @@ def _folder(chosen: Path | None) -> Iterator[Path]:
 
     Of earlier starts in a ``chosen`` folder, only the logs of the last one stay. Raises Unavailable if the folder cannot be used."""
     if chosen is None:
-        with (
-            tempfile.TemporaryDirectory(prefix="keepstep-", dir="/tmp", ignore_cleanup_errors=True) as parent,
-            closing(os.open(parent, os.O_RDONLY)) as held,
-        ):
-            fcntl.flock(held, fcntl.LOCK_SH)  # or systemd-tmpfiles would remove the certificate
+        with tempfile.TemporaryDirectory(prefix="keepstep-", dir="/tmp", ignore_cleanup_errors=True) as parent:
             yield Path(parent) / "ray"
         return
     try:

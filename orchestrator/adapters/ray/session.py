@@ -21,6 +21,16 @@ START_S = 600  # for a Ray process to start; failures are reported at once, so o
 CONNECT_S = 300.0  # as long as the cluster accepts connections
 KNOCKS_S = 5.0  # between checks that it does
 CALL_S = 5.0
+# deploy/containers/Dockerfile repeats these for the nodes that KubeRay starts.
+LONG_RUN_SETTINGS = {
+    "RAY_memory_monitor_refresh_ms": "0",  # at 95 %, it would kill agents and coordinators; the kernel waits longer, and picks a rank
+    "RAY_ROTATION_MAX_BYTES": str(8 << 20),
+    "RAY_ROTATION_BACKUP_COUNT": "1",
+    "RAY_event_stats_print_interval_ms": "3600000",  # by default, each process logs its statistics every minute
+    "RAY_task_events_report_interval_ms": "0",  # or the head would remember 100,000 heartbeats
+    "RAY_maximum_gcs_destroyed_actor_cached_count": "200",
+    "RAY_maximum_gcs_dead_worker_cached_count": "200",
+}
 
 T = TypeVar("T")
 _calls = Calls(32)
@@ -28,7 +38,7 @@ _calls = Calls(32)
 
 def ray_environment(token: str | None) -> dict[str, str]:
     """Return the environment that a cluster's processes and drivers must share. Set it before they import Ray."""
-    settings = {
+    settings = LONG_RUN_SETTINGS | {
         # A dead node refuses the health check, so it counts as lost after 1.5 s. A slow one has 30 s.
         "RAY_health_check_initial_delay_ms": "1000",
         "RAY_health_check_period_ms": "500",

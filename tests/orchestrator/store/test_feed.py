@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from orchestrator.adapters.db.statements import KEPT_COMMIT_EVENTS
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
 from orchestrator.core.feed import Summary, Topic
@@ -33,3 +34,12 @@ def test_pages_hold_each_visible_event_once_in_the_order_of_time(store: SqlStore
     assert (read([Topic.NODES], 9), read([Topic.ENDS], 9)) == (notable[3:5], ["Completed"])
     assert feed.summary(4.0) == Summary({"SUCCEEDED": 1}, {"Completed": 1, "Failure": 1, "Recovered": 1}, 1)
     assert store.feed.summary(0.0).count(Topic.PREEMPTIONS) == 2
+
+
+def test_a_job_keeps_only_its_newest_events_about_commits(store: SqlStore) -> None:
+    for name, commits in (("short", 2), ("long", KEPT_COMMIT_EVENTS + 2)):
+        job = make.job(JobState.RUNNING, f"job-{name}")
+        store.add_job(job, Event(job.id, 1.0, "Submitted", ""), None, "")
+        store.save_step(JobStep(job, None, tuple(Event(job.id, 2.0, "CheckpointCommitted", f"{name} {n}") for n in range(commits))), 0)
+    kept = [item.message for item in store.feed.page(None, 2 * KEPT_COMMIT_EVENTS, None)[0]]
+    assert (len(kept), kept[-5:]) == (KEPT_COMMIT_EVENTS + 4, ["long 2", "short 1", "short 0", "", ""])

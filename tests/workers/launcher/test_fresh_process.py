@@ -19,7 +19,7 @@ from tests.workers.launcher_process import Launched
 PORTRAIT = Path(__file__).parents[1] / "scripts" / "portrait.py"
 GUIDE = Path(__file__).parents[3] / "docs" / "reference/ranks.md"
 # What differs on purpose, in the words of the guide; those of a fork do not differ after a cold start.
-ALWAYS = {"signal when the parent ends", "command line in ps"}
+ALWAYS = {"signal when the parent ends", "command line in ps", "OOM score"}
 OF_A_FORK = {"real-time signals", "frozen objects", "loaded modules", "environment in ps"}
 
 
@@ -66,6 +66,7 @@ def test_a_rank_sees_what_a_new_process_sees(launch: Callable[[list[str]], Launc
     rank = json.loads(printed)
     plain = by_hand(command, launcher.work, dict(rank["environment"]))
     assert {name: (rank[name], plain[name]) for name in rank if rank[name] != plain[name] and name not in differences} == {}
+    assert int(rank["OOM score"]) > int(plain["OOM score"])
     assert {name for name in differences if rank[name] == plain[name]} == set(), "they agree now: take them off the list"
 
 

@@ -21,7 +21,7 @@ from tests.workers.local_agents import led, led_spec
 from workers.logs import capture as logs
 from workers.logs import parts as log_parts
 from workers.logs.capture import TAIL_BYTES, TAIL_LINES, LogPump, log_name
-from workers.logs.retention import GONE, remove_old
+from workers.logs.retention import CHECK_BYTES, GONE, RetentionSchedule, remove_old
 from workers.logs.times import RECORD, read_times
 
 Problems = list[tuple[int, str]]
@@ -246,6 +246,12 @@ def test_the_oldest_logs_of_a_rank_go_where_all_take_too_much(tmp_path: Path, be
         expected = [(len(GONE), 0) if n < gone and max(sizes) > len(GONE) else sizes for n, sizes in enumerate(before)]
         assert left == expected
     assert {size_of(path.with_name("rank-4.log")) for path in made} == {7}
+
+
+def test_old_logs_are_checked_only_after_new_output_or_for_other_ranks() -> None:
+    schedule = RetentionSchedule()
+    launches = [((0,), 0), ((0,), CHECK_BYTES - 1), ((0,), CHECK_BYTES), ((0,), CHECK_BYTES + 1), ((1,), CHECK_BYTES + 1)]
+    assert [schedule.take_turn(*launch) for launch in launches] == [True, False, True, False, True]
 
 
 def test_times_count_toward_the_size_and_go_with_their_log(tmp_path: Path) -> None:

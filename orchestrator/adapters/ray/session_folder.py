@@ -1,0 +1,115 @@
+"""Keeps Ray's folder usable and small. The embedded cluster runs this as a program, because it outlives the server.
+
+Without its socket, a raylet stays in the cluster but can start no worker. A removed socket still works through an open descriptor, so
+we put a link to ours in its place.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+import socket
+import sys
+import time
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+import psutil
+
+from workers.system.held_folders import HeldFolders
+from workers.system.private_files import make_private
+
+CHECK_INTERVAL_S = 1.0
+TRIM_INTERVAL_S = 60.0
+MAX_LOG_BYTES = 16 << 20  # above the size at which Ray rotates; it does not rotate the output of workers
+MAX_DEAD_FILES, MAX_DEAD_BYTES = 400, 64 << 20
+_WORKER_LOG = re.compile(r"(?:worker-|python-core-|event_CORE_WORKER).*[-_](\d+)(?:\.\d+)?\.(?:log|out|err)(?:\.\d+)?")
+
+
+def logs_to_remove(sizes: Mapping[Path, int], living: Collection[int]) -> list[Path]:
+    """Return the logs of dead workers that exceed the limits. ``sizes``: bytes, the newest file first. ``living``: pids."""
+    dead = [path for path in sizes if (name := _WORKER_LOG.fullmatch(path.name)) and int(name[1]) not in living]
+    total = 0
+    for count, path in enumerate(dead):
+        total += sizes[path]
+        if count == MAX_DEAD_FILES or total > MAX_DEAD_BYTES:
+            return dead[count:]
+    return []
+
+
+def empty_if_large(log: Path) -> None:
+    """Let a log start over. Its writer must append."""
+    with contextlib.suppress(OSError):
+        if log.stat().st_size > MAX_LOG_BYTES:
+            os.truncate(log, 0)
+
+
+class SessionFolder:
+    """``private``: the folder above Ray's, which only we can enter. ``session``: Ray's folder for this start."""
+
+    def __init__(self, private: Path, session: Path) -> None:
+        self._private, self._session = private, session
+        self._held = HeldFolders()
+        self._held.hold(private)
+        self._files: dict[Path, int] = {}  # descriptors of sockets and certificates
+        self._trimmed_at = time.monotonic()
+
+    def tend(self) -> None:
+        with contextlib.suppress(OSError):  # a cleaner is still at work, or Ray has just rotated a log
+            self._repair()
+        if time.monotonic() - self._trimmed_at > TRIM_INTERVAL_S:
+            self._trimmed_at = time.monotonic()
+            with contextlib.suppress(OSError):
+                self.trim_logs()
+
+    def _repair(self) -> None:
+        make_private(self._private)
+        if self._held.list_removed():
+            self._held.hold(self._private)
+        for name in ("sockets", "logs/events"):
+            (self._session / name).mkdir(parents=True, exist_ok=True)
+        for path in (*self._session.glob("sockets/*"), *self._private.glob("*.pem")):
+            if not path.is_symlink():
+                self._keep_open(path)
+        targets = {path: Path(f"/proc/{os.getpid()}/fd/{descriptor}") for path, descriptor in self._files.items()}
+        for path, target in (targets | {self._session.with_name("session_latest"): self._session}).items():
+            if not os.path.lexists(path) and not _is_dead_socket(target):
+                path.symlink_to(target)
+
+    def _keep_open(self, path: Path) -> None:
+        descriptor = os.open(path, os.O_PATH)
+        if path in self._files:
+            os.close(self._files[path])
+        self._files[path] = descriptor
+
+    def trim_logs(self) -> None:
+        """Raises OSError."""
+        found = {path: path.lstat() for path in (self._session / "logs").rglob("*.*") if not path.is_symlink()}
+        newest_first = sorted(found, key=lambda path: -found[path].st_mtime)
+        for path in logs_to_remove({path: found[path].st_size for path in newest_first}, set(psutil.pids())):
+            path.unlink(missing_ok=True)
+        for path in found:
+            empty_if_large(path)
+
+
+def _is_dead_socket(path: Path) -> bool:
+    """A node that restarts needs the name of its old socket. A living one refuses our type of socket, so Ray sees no connection."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+        return path.is_socket() and probe.connect_ex(str(path)) == errno.ECONNREFUSED
+
+
+def main() -> None:
+    """Tend the session folder ``argv[1]`` while the process ``argv[2]`` runs."""
+    session = Path(sys.argv[1])
+    folder = SessionFolder(session.parents[1], session)
+    with contextlib.suppress(psutil.NoSuchProcess):
+        head = psutil.Process(int(sys.argv[2]))
+        while head.is_running() and head.status() != psutil.STATUS_ZOMBIE:
+            folder.tend()
+            time.sleep(CHECK_INTERVAL_S)
+
+
+if __name__ == "__main__":
+    main()

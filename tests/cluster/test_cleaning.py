@@ -1,0 +1,36 @@
+"""A cluster outlives a machine that is almost out of memory, and the removal of all that it has in /tmp and /dev/shm."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from orchestrator.adapters.ray import embedded_cluster, session
+from tests.cluster.conftest import agent_of, kill, running, wait_for
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+def test_a_job_outlives_full_memory_and_cleaned_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setitem(session.LONG_RUN_SETTINGS, "RAY_memory_usage_threshold", "0.001")  # so Ray always finds the memory full
+        cluster = embedded_cluster.start(tmp_path, nodes=2)
+    with running(tmp_path) as server:
+        assert server.cluster_id() == cluster.id
+        job = server.training(checkpoint={"every_steps": 20})
+        job.wait_step(5, 120)
+        for folder in embedded_cluster.folders(cluster):
+            shutil.rmtree(folder, ignore_errors=True)
+        wait_for("the event", lambda: job.messages("FoldersCleaned"))
+        step = job.get()["step"]
+        wait_for("a new checkpoint", lambda: (job.get()["checkpoint_step"] or 0) > step)
+        assert job.items("incidents") == []
+        for count in (1, 2):  # Ray may have had one idle worker
+            kill(agent_of(job.pid(1)).pid)
+            assert job.recovered(count, 120)["lost_steps"] in (0, 1)
+        job.let_finish()
+        assert job.wait()["state"] == "SUCCEEDED"
+        assert len(job.messages("FoldersCleaned")) == 1
+        job.assert_nothing_left()

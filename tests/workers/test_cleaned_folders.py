@@ -1,0 +1,181 @@
+"""Real ranks train on while something cleans /dev/shm and /tmp, or while Ray kills their agent for memory."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import os
+import shutil
+import signal
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pytest
+
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.report import Source
+from keepstep.protocol.status_page import StatusPage
+from keepstep.rank.metric_buffer import GROWTH, MetricBuffer
+from keepstep.reasons import EventReason
+from keepstep.snapshot import slot_file, writer
+from keepstep.snapshot.slots import holdings
+from tests.workers import make
+from tests.workers.local_agents import led_spec
+from workers.agent.actor import Agent
+from workers.contract.group_spec import GroupSpec
+from workers.policy.group import Note, Stage
+from workers.policy.restart import is_known_cleaning
+from workers.system.descriptors import closing
+
+if TYPE_CHECKING:
+    from tests.workers.local_group import Group
+
+WAIT_S = 90.0
+CLEANED = EventReason.FOLDERS_CLEANED
+SCRIPT = """
+import time
+import numpy as np
+import keepstep
+run = keepstep.start()
+weights = run.restore(state=np.zeros(1000)).state
+while True:
+    assert (weights == run.steps).all()
+    while run.steps >= int(open("until").read() or 0):
+        time.sleep(0.02)
+    run.step(state=(weights := weights + 1), loss=1.0)
+"""
+
+
+@pytest.mark.parametrize(
+    ("said", "age_s", "noted", "known"),
+    [
+        (CLEANED, 59, CLEANED, True),
+        (CLEANED, 61, CLEANED, False),
+        (EventReason.COLD_START, 1, CLEANED, False),
+        (EventReason.COLD_START, 1, EventReason.COLD_START, False),
+    ],
+)
+def test_one_cleaning_of_many_nodes_is_one_event(said: EventReason, age_s: float, noted: EventReason, known: bool) -> None:
+    group = make.group(Stage.TRAINING).say(make.NOW - age_s, said, "on node 1")
+    assert is_known_cleaning(group, Note(noted, "on node 2"), make.NOW) is known
+
+
+@pytest.mark.parametrize(("free", "kept"), [([1 << 30] * 2, [(1, True), (2, False)]), ([0, 1 << 30], [(2, False)]), ([0, 0], [])])
+def test_slots_return_as_far_as_they_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free: list[int], kept: list[Any]) -> None:
+    monkeypatch.setattr(writer, "FOLDER_WAIT_S", 0.0)
+    (shm := tmp_path / "shm").mkdir()
+    snapshots = writer.SnapshotWriter(shm, writer.RankPosition(0, 1, 0, 1, 0), 0)
+    for step in (1, 2):
+        snapshots.write(step, {"w": np.full(10, step)}, {}, pin=step == 1)
+    shutil.rmtree(shm)
+    snapshots.recreate_slots()
+    assert snapshots.list_steps() == [1, 2], "without a folder, the rank keeps them"
+    shm.mkdir()
+    answers = iter(free)
+    monkeypatch.setattr(slot_file, "free_bytes", lambda _: next(answers))
+    snapshots.recreate_slots()
+    assert [(held.step, held.pinned) for held in holdings(shm, [0], verify=True) if held.valid] == kept
+    assert snapshots.write(3, {"w": np.full(10, 3)}, {}, pin=False)
+
+
+def test_a_removed_metric_buffer_still_grows(tmp_path: Path) -> None:
+    buffer = MetricBuffer(tmp_path, 0, lambda _, text: pytest.fail(text))
+    buffer.append(1, 0.0, {"loss": 1.0})
+    NodeFiles(tmp_path).metrics(0).unlink()
+    for step in range(2, GROWTH + 2):
+        buffer.append(step, 0.0, {"loss": 1.0})
+
+
+def agents_of(group: Group) -> list[Agent]:
+    return [actor.agent for _, actor in sorted(group.actors.items())]
+
+
+def messages(group: Group, reason: EventReason) -> list[str]:
+    return [event.message for event in group.coordinator.group.events if event.reason == reason]
+
+
+async def train(group: Group, step: int) -> None:
+    await asyncio.to_thread(Path(group.spec.storage_url, "work", "until").write_text, str(step))
+    await group.until(lambda: [agent.redundancy.safe_steps().in_memory for agent in agents_of(group)] == [step] * 2, WAIT_S)
+
+
+def run(folder: Path, patch: pytest.MonkeyPatch, story: Callable[[Group], Awaitable[None]]) -> None:
+    from tests.workers.local_group import coordinated
+
+    async def main() -> None:
+        async with coordinated(led_spec(folder, 2, every_steps=5), patch, SCRIPT) as group:
+            await train(group, 3)
+            await group.until(lambda: all(agent.ranks.finished_step() == 3 for agent in agents_of(group)), WAIT_S)
+            await story(group)
+
+    asyncio.run(main())
+
+
+def remove_all(agents: list[Agent]) -> None:
+    for folder in (folder for agent in agents for folder in (agent.shm, agent.tmp)):
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def remove_one_slot(agents: list[Agent]) -> None:
+    NodeFiles(agents[1].shm).snapshot(1, 0).unlink()
+
+
+def remove_one_tmp(agents: list[Agent]) -> None:
+    shutil.rmtree(agents[0].tmp)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clean", [remove_all, remove_one_slot, pytest.param(remove_one_tmp, marks=pytest.mark.exhaustive)])
+def test_checkpoints_go_on_and_a_kill_loses_no_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clean: Any) -> None:
+    async def story(group: Group) -> None:
+        clean(agents := agents_of(group))
+        await train(group, 7)
+        await group.until(lambda: group.coordinator.group.checkpoint_step == 5 and messages(group, CLEANED), WAIT_S)
+        assert group.coordinator.group.generation == 0
+        for agent in agents:
+            assert StatusPage.open(NodeFiles(agent.shm).status_page(agent.index)).step >= 6
+            for folder in (agent.shm, agent.tmp):
+                with closing(os.open(folder, os.O_RDONLY)) as held, pytest.raises(BlockingIOError):
+                    fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)  # as systemd-tmpfiles does
+        os.kill(agents[1].ranks.pids()[1], signal.SIGKILL)
+        await group.until(lambda: group.coordinator.group.generation == 1, WAIT_S)
+        await train(group, 8)
+        restore = group.coordinator.group.restore
+        assert (restore.source, restore.reached_step) == (Source.MEMORY, 7)
+        assert len(messages(group, CLEANED)) == 1
+
+    run(tmp_path, monkeypatch, story)
+
+
+@pytest.mark.exhaustive
+def test_a_container_that_has_lost_its_mount_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("workers.agent.supervisor", "workers.system.processes"):
+        monkeypatch.setattr(f"{module}.SHM", tmp_path / "shm")
+
+    async def story(group: Group) -> None:
+        await train(group, 5)
+        await group.until(lambda: group.coordinator.group.checkpoint_step == 5, WAIT_S)
+        monkeypatch.setattr(GroupSpec, "in_container", True)
+        (tmp_path / "shm").rename(tmp_path / "removed")
+        await group.until(lambda: group.coordinator.group.generation > 0, WAIT_S)
+        await train(group, 6)
+        assert "its ranks restart" in messages(group, CLEANED)[0]
+
+    run(tmp_path / "storage", monkeypatch, story)
+
+
+@pytest.mark.slow
+def test_the_incident_names_rays_memory_monitor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from ray.exceptions import OutOfMemoryError
+
+    from tests.workers import local_group
+
+    async def story(group: Group) -> None:
+        monkeypatch.setattr(local_group, "ActorDiedError", OutOfMemoryError("low on memory"))
+        await group.kill_agent(1)
+        (failure,) = await group.until(lambda: messages(group, EventReason.FAILURE), WAIT_S)
+        assert "Ray killed it because the node was low on memory" in failure
+
+    run(tmp_path, monkeypatch, story)

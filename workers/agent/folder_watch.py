@@ -1,0 +1,62 @@
+"""Notice that something has cleaned a node's folders in /dev/shm or /tmp, such as logind's RemoveIPC.
+
+A removed file lives on while a process has it mapped. So each owner brings its own files back: ranks their snapshots, the agent the rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import time
+from pathlib import Path
+
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.reasons import EventReason
+from workers.agent.ranks import Ranks
+from workers.policy.group import ONE_CLEANING_S
+from workers.system.held_folders import HeldFolders
+from workers.system.processes import LINKS, USERS_TMP
+from workers.system.unix_users import own
+
+CLEANED = (
+    "Something removed files of this job from {folder} on node {node}, and perhaps on others. {effect}. "
+    "Set RemoveIPC=no in /etc/systemd/logind.conf, and keep cleanup scripts out of that folder"
+)
+REPAIRED = "KeepStep writes its own files again, and running ranks lose no step. Your script's temporary files may be gone"
+RESTARTED = "The job's container cannot see the new folder, so its ranks restart from another node's memory or from a checkpoint"
+
+
+class FolderWatch:
+    def __init__(self, ranks: Ranks, node: str) -> None:
+        self._ranks, self._node, self._files = ranks, node, NodeFiles(ranks.shm)
+        self.held = HeldFolders()
+        self._reported_at = -math.inf
+
+    def hold(self) -> None:
+        shm, tmp = self._ranks.shm, self._ranks.tmp
+        self.held.hold(shm, shm.parent, tmp, tmp.parent, own(USERS_TMP), own(LINKS))
+
+    def find_cleaned(self, *expected: Path) -> Path | None:
+        """Return a folder that is gone, or that lacks files. ``expected``: files in shared memory, besides the ranks' own."""
+        ranks, removed = self._ranks, self.held.list_removed()
+        lacks_files = not all(map(os.path.lexists, (*expected, *ranks.list_status_pages())))
+        if ranks.shm in removed or lacks_files or os.path.lexists(self._files.slots_replaced()):
+            return ranks.shm
+        return ranks.tmp if ranks.tmp in removed else None
+
+    async def finish_repair(self, folder: Path) -> None:
+        """Reconnect the ranks to the new folders, and report it."""
+        ranks = self._ranks
+        has_lost_mount = ranks.spec.in_container and ranks.shm.parent in self.held.list_removed()
+        must_restart = has_lost_mount and (not ranks.living or any(report.reports_steps for report in ranks.reports()))
+        self.hold()
+        ranks.link_status_pages()
+        with contextlib.suppress(OSError):
+            self._files.slots_replaced().unlink()
+        if time.monotonic() - self._reported_at > ONE_CLEANING_S:
+            text = CLEANED.format(folder=folder.parent, node=self._node, effect=RESTARTED if must_restart else REPAIRED)
+            ranks.notes.append((0, EventReason.FOLDERS_CLEANED, text))
+        self._reported_at = time.monotonic()
+        if must_restart:
+            await ranks.kill_launcher()
