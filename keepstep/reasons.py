@@ -116,6 +116,7 @@ class EventReason(StrEnum):
     RETENTION_FAILED = "RetentionFailed"  # old checkpoints could not be deleted
     SNAPSHOTS_DEGRADED = "SnapshotsDegraded"  # snapshots are missing, or they or their parity lack memory or time. Failures cost more
     SAVING_OVERDUE = "SavingOverdue"  # the job trains, but its snapshots, their parity or its checkpoints have stopped
+    SAVING_RESUMED = "SavingResumed"  # all that was overdue is being saved again
 
     # Wrong or slow
     DIVERGED = "Diverged"  # the weights have become NaN, or the loss stays far above its earlier level
@@ -195,6 +196,8 @@ WARNINGS: dict[str, Affects] = {
     EventReason.UNTESTED_VERSION: Affects.NO_RESUME,
     EventReason.COST_UNKNOWN: Affects.NO_RESUME,
 }
+# Warnings that may return for weeks, each time with other figures. The newest says the most.
+RECURRING = frozenset({EventReason.SAVING_OVERDUE, EventReason.DIVERGED, EventReason.REPLICAS_DIFFER, EventReason.SLOWDOWN})
 
 
 def mark_source(message: str, source: str = "job") -> str:

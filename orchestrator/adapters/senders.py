@@ -72,7 +72,7 @@ def _keep_urls_out_of_logs() -> None:
 def _post(notice: Notice, url: str, secret: str | None) -> None:
     at = datetime.fromtimestamp(notice.at, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     text = html.escape(notice.text, quote=False)  # the webhooks of chat services read <...> as a mention or a link
-    about = {"node": notice.node, "job_id": notice.job_id, "project": notice.project}
+    about = {"node": notice.node, "job_id": notice.job_id, "project": notice.project, "others": notice.others}
     body = json.dumps({"id": notice.id, "at": at, "event": notice.event, "text": text, **about})
     now = datetime.now(UTC)
     headers = {"content-type": "application/json", "webhook-id": notice.message_id, "webhook-timestamp": str(int(now.timestamp()))}

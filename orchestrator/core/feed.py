@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import NamedTuple
 
@@ -49,6 +50,11 @@ NOTABLE: dict[str, Notable] = {
     Reason.UNREACHABLE: Notable(Topic.FAILURES, Tone.WARNING, "Unreachable"),
     Reason.PREEMPTED: Notable(Topic.PREEMPTIONS, Tone.NEUTRAL, "Preempted"),
     **dict.fromkeys(WARNINGS, Notable(Topic.WARNINGS, Tone.WARNING, "Warning")),
+    EventReason.SAVING_OVERDUE: Notable(Topic.WARNINGS, Tone.BAD, "Saving overdue"),
+    EventReason.SAVING_RESUMED: Notable(Topic.FAILURES, Tone.GOOD, "Saves again"),
+    EventReason.DIVERGED: Notable(Topic.WARNINGS, Tone.BAD, "Diverged"),
+    EventReason.REPLICAS_DIFFER: Notable(Topic.WARNINGS, Tone.BAD, "Replicas differ"),
+    EventReason.SLOWDOWN: Notable(Topic.WARNINGS, Tone.WARNING, "Slowdown"),
     EventReason.LONG_PAUSE: Notable(Topic.WARNINGS, Tone.WARNING, "Long pause"),
     EventReason.CHECKPOINT_FAILED: Notable(Topic.WARNINGS, Tone.WARNING, "Save failed"),
     EventReason.CHECKPOINT_UNVERIFIED: Notable(Topic.WARNINGS, Tone.WARNING, "Restore test failed"),
@@ -64,6 +70,12 @@ NOTABLE: dict[str, Notable] = {
     NodeReason.BREAKER_TRIPPED: Notable(Topic.NODES, Tone.BAD, "Breaker tripped"),
     NodeReason.NO_NODE_LEFT: Notable(Topic.NODES, Tone.BAD, "No node left"),
 }
+ENDED_BY: dict[str, str] = {
+    EventReason.SAVING_OVERDUE: EventReason.SAVING_RESUMED,
+    **dict.fromkeys((EventReason.FAILURE, Reason.GROUP_LOST, Reason.UNREACHABLE), EventReason.RECOVERED),
+}
+TROUBLE = [str(reason) for reason, notable in NOTABLE.items() if notable.tone in (Tone.WARNING, Tone.BAD)]
+OVERVIEW_ROWS = 15
 
 
 @dataclass(frozen=True)
@@ -79,6 +91,8 @@ class FeedItem:
     state: JobState | None = None
     actor: str = ""
     source: str = CONTROL
+    count: int = 1  # in an overview: of the events for which this newest one stands
+    is_over: bool = False  # in an overview: a later event has ended it
 
 
 @dataclass(frozen=True)
@@ -95,3 +109,17 @@ class Summary:
 
 def reasons(*topics: Topic) -> list[str]:
     return [str(reason) for reason, notable in NOTABLE.items() if notable.topic in topics]
+
+
+def rank_overview(newest: Sequence[FeedItem]) -> list[FeedItem]:
+    """Return the trouble that matters most first. ``newest``: one item per job and reason, and one per reason of nodes."""
+    times = {(item.job_id, item.reason): item.at for item in newest}
+
+    def is_over(item: FeedItem) -> bool:
+        trains_again = NOTABLE[item.reason].topic is Topic.FAILURES and item.state in (JobState.RUNNING, JobState.SUCCEEDED)
+        has_ended = times.get((item.job_id, ENDED_BY.get(item.reason, "")), 0.0) > item.at
+        return has_ended or (trains_again and item.reason != Reason.UNREACHABLE)  # an unreachable job keeps its state
+
+    items = [replace(item, is_over=is_over(item)) for item in newest if item.reason in TROUBLE]
+    items.sort(key=lambda item: (item.is_over, item.job_id is None, NOTABLE[item.reason].tone is not Tone.BAD, -item.at))
+    return items[:OVERVIEW_ROWS]

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 from keepstep.protocol.verification import Verification
-from keepstep.reasons import WARNINGS, Affects, EventReason
-from orchestrator.core.model import Event
+from keepstep.reasons import RECURRING, WARNINGS, Affects, EventReason
+from orchestrator.core.model import Event, Job
 from workers.contract.messages import FollowUp, Incident
 
 MAX_PER_REASON = 10
@@ -22,6 +23,17 @@ def distinct(warnings: Iterable[Event]) -> list[Event]:
             known.add(warning.message)
             found.append(warning)
     return found
+
+
+def of_job(job: Job, warnings: Sequence[Event]) -> list[Event]:
+    """Return what a job shows: the first warnings of each reason, but the newest of those that recur. Overdue saving says if it is over."""
+    first = distinct(warning for warning in warnings if warning.reason not in RECURRING)
+    newest = distinct(warning for warning in reversed(warnings) if warning.reason in RECURRING)[::-1]
+    return first + [replace(each, message=f"This is over: {each.message}") if _is_over(each, job) else each for each in newest]
+
+
+def _is_over(warning: Event, job: Job) -> bool:
+    return warning.reason == EventReason.SAVING_OVERDUE and warning.at != job.backlog.overdue_since
 
 
 def of_incident(incident: Incident, warnings: Iterable[Event]) -> list[Event]:

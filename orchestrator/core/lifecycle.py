@@ -21,7 +21,7 @@ from orchestrator.core.actions import EndGroup, JobStep, RemoveGroup
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.group_spec import Roots, creation, group_spec
 from orchestrator.core.holds import PAUSE_WITHIN_S, Hold, at_rung
-from orchestrator.core.lost_attempts import ON_PURPOSE, REQUEUED, gained, lose, relaunch
+from orchestrator.core.lost_attempts import ON_PURPOSE, REQUEUED, gained, lose, record_loss_while_leaving, relaunch
 from orchestrator.core.missing_files import explained
 from orchestrator.core.model import Attempt, GroupView, Job, Presence
 from orchestrator.core.reports import learn, tell_problem
@@ -171,8 +171,10 @@ def _ended(d: JobDecision, seen: ObservedGroup) -> bool:
     ended_at = report.ended_at or d.now
     asked = d.job.state is JobState.CANCELLING or d.job.desired is Desired.CANCEL or d.attempt.reason == Reason.RUN_TIMEOUT
     if report.reason in REQUEUED and not asked:
+        record_loss_while_leaving(d, report)
         _remove(d, outcome=report.outcome, reason=report.reason, message=report.message, ended_at=ended_at)
     elif _suspending(d) and report.outcome in (Outcome.STOPPED, Outcome.LOST):  # not a failure, whatever ended it
+        record_loss_while_leaving(d, report)
         unsaved = f"its newest state could not be saved: {report.unsaved}" if report.unsaved is not None else ""
         message = report.message if report.outcome is Outcome.LOST else unsaved
         _remove(d, outcome=report.outcome, reason=str(_why_suspending(d)), message=message, ended_at=ended_at)
@@ -364,6 +366,8 @@ def _end(d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool, will_r
     limit_s = grace_s + (FINAL_SAVE_S if saves else 0.0) + END_MARGIN_S if answered or _suspending(d) else NEVER_ANSWERED_S
     left_s = END_MARGIN_S if will_resume and _outwaits_storage(d) else limit_s - seen.view.in_state_s
     if _is_over(d, seen.view):
+        if will_resume:
+            record_loss_while_leaving(d, None)
         _remove(d, message="its group disappeared before it reported an outcome")
     elif left_s <= 0:
         text = f"its group did not end within {limit_s:g} s"

@@ -8,16 +8,19 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import UTC, datetime
 
-from keepstep.reasons import Reason
+from keepstep.protocol.report import Source
+from keepstep.reasons import EventReason, Reason
 from orchestrator.core.actions import RemoveGroup
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.failure_advice import REPEATED_FAILURE_REASONS
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.reports import known_open
 from orchestrator.core.states import AttemptState, Desired, JobState
-from orchestrator.core.unsaved_work import unsaved_remark
-from workers.contract.messages import Failure, FailureClass, FollowUp, Incident, Outcome
+from orchestrator.core.unsaved_work import unsaved_remark, unsaved_steps
+from orchestrator.core.verification import mark_unverified
+from workers.contract.messages import Failure, FailureClass, FollowUp, GroupReport, Incident, Outcome
 from workers.policy.budget import TABLE, count_spent, trim_failures
+from workers.policy.incidents import resumed
 
 REQUEUED = (Reason.PREEMPTED, Reason.TOO_FEW_NODES, Reason.AT_RUNG)  # the coordinator ends these attempts itself
 ON_PURPOSE = (Reason.TAKEN_DOWN, Reason.SUSPEND_REQUESTED, *REQUEUED)  # such ends do not count as lack of progress
@@ -104,5 +107,28 @@ def _incident(d: JobDecision, reason: Reason, message: str, at: float) -> Incide
         kind=FailureClass.INFRASTRUCTURE,
         evidence=message,
         action=FollowUp.RELAUNCH,
-        last_step=d.job.pace.counted_step or d.job.best_step,
+        last_step=d.job.pace.counted_step or _last_step(d),
+        at_least=True,
     )
+
+
+def _last_step(d: JobDecision) -> int | None:
+    """Ranks that still repeat steps have not reached the best one."""
+    is_repeating = bool(d.job.open_incidents) or not gained(d.job, d.attempt)
+    return d.job.step if is_repeating and d.job.best_step is not None and d.job.step is not None else d.job.best_step
+
+
+def record_loss_while_leaving(d: JobDecision, report: GroupReport | None) -> None:
+    """Record an incident if a lost node cost steps while the attempt ended on purpose. Without a ``report``, the whole group was lost.
+
+    It costs no budget, and has no recovery time, because the job was not to train on."""
+    gone = report.nodes.gone & (report.nodes.lineup or frozenset()) if report and report.nodes else frozenset()
+    if (report is not None and not gone) or d.job.open_incidents or not unsaved_steps(d.job, d.attempt):
+        return
+    names = ", ".join(place.label for place in d.attempt.nodes if place.index in gone)
+    reason, what = (Reason.NODE_LOST, f"node {names}") if gone else (Reason.GROUP_LOST, "the group")
+    incident = _incident(d, reason, f"{what} was lost while the job saved its state to leave its nodes", d.now)
+    incident = resumed(incident, d.job.stored_step or 0, Source.STORAGE if d.job.stored_step else Source.NONE)
+    incident = replace(incident, recovered_at=d.now, at_least=len(gone) in (0, len(d.attempt.nodes)))
+    d.record(incidents=(mark_unverified(incident, "The job's events have the verification of its next start"),))
+    d.tell(EventReason.FAILURE, incident.message)

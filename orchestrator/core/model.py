@@ -50,6 +50,36 @@ class Pause:
     reported_at: float | None = None
 
 
+class Tier(StrEnum):
+    SNAPSHOTS = "snapshots"
+    PEERS = "peers"
+    CHECKPOINTS = "checkpoints"
+
+
+@dataclass(frozen=True)
+class Lag:
+    """What has happened since one tier got ``saved_step``. Seconds are training time."""
+
+    saved_step: int = 0
+    steps: int = 0
+    seconds: float = 0.0
+    written: int = 0  # most bytes of any write
+    idle_s: float = 0.0  # since ``written`` grew
+    stall_s: float = 0.0  # no recent snapshot took longer, which bounds the interval `auto`
+    cause: str = ""  # the job's last error
+    is_overdue: bool = False
+
+
+@dataclass(frozen=True)
+class Backlog:
+    """How far saving is behind training, as of ``step``. ``write_s``: of the slowest checkpoint. See ``overdue``."""
+
+    lags: dict[Tier, Lag] = field(default_factory=dict)
+    step: int | None = None
+    write_s: float = 0.0
+    overdue_since: float | None = None
+
+
 @dataclass(frozen=True)
 class Job:
     """A job, or a set of jobs. After creation, the service writes ``desired``, ``grace_s``, ``forced``, ``suspended_by``,
@@ -90,6 +120,7 @@ class Job:
     open_incidents: tuple[Incident, ...] = ()  # oldest first; the next attempt that trains closes them
     unreachable_since: float | None = None
     pause: Pause = Pause()
+    backlog: Backlog = field(default_factory=Backlog)
     started_at: float | None = None  # first time RUNNING, or when its ranks began if they ended before
     ended_at: float | None = None
     saving: SaveProgress | None = None  # the checkpoint that is being written

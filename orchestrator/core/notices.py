@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from keepstep.protocol.sanitizing import cut_text
 from keepstep.reasons import CONTROL, EventReason, Reason
 from orchestrator.core.access import AuditEntry
 from orchestrator.core.actions import JobStep
+from orchestrator.core.model import Job, Lag, Tier
 from orchestrator.core.nodes.records import DAY, KEEPSTEP, NodeEvent, NodeReason
 from orchestrator.core.pauses import is_long_pause
 from orchestrator.core.states import JobState
@@ -25,6 +26,10 @@ class NoticeEvent(StrEnum):
     JOB_SUCCEEDED = "JobSucceeded"
     JOB_FAILED = "JobFailed"
     LONG_PAUSE = "LongPause"
+    SAVING_OVERDUE = "SavingOverdue"
+    DIVERGED = "Diverged"
+    REPLICAS_DIFFER = "ReplicasDiffer"
+    SLOWDOWN = "Slowdown"
     RESUME_DIFFERS = "ResumeDiffers"
     CURVE_JUMPED = "CurveJumped"
     COST_WARNING = "CostWarning"
@@ -45,10 +50,19 @@ TEXTS: dict[str, str] = {
     NodeReason.CORDONED: "Node {node} was cordoned by {actor}: {message}",
     NodeReason.DRAINING: "Node {node} is being drained by {actor}: {message}",
     NodeReason.UNCORDONED: "Node {node} was uncordoned by {actor}: {message}",
-    NodeReason.LOST: "Node {node} was lost: {message}",
+    NodeReason.LOST: "Node {node} was lost: {message}. Its jobs recover without you. Act only if it stays lost in `keepstep node list`.",
     NodeReason.BREAKER_TRIPPED: "{message}",
     NodeReason.BREAKER_RESET: "The circuit breaker was reset by {actor}: {message}",
     NodeReason.NO_NODE_LEFT: "{message}",
+}
+# Events whose notice quotes the job, and what its owner must do.
+ADVICE = {
+    NoticeEvent.RESUME_DIFFERS: "Check that the script saves all its state",
+    NoticeEvent.CURVE_JUMPED: "Check that the script saves all its state",
+    NoticeEvent.SAVING_OVERDUE: "KeepStep keeps trying. You must act unless the event SavingResumed has followed",
+    NoticeEvent.DIVERGED: "You need not act if KeepStep has rolled back and the loss is normal again. Otherwise the job wastes its time",
+    NoticeEvent.REPLICAS_DIFFER: "You need not act if KeepStep has repaired one replica. Otherwise check the script",
+    NoticeEvent.SLOWDOWN: "No state is at risk. Act only if the job stays slow",
 }
 
 
@@ -64,6 +78,8 @@ class Notice:
     project: str | None = None
     affected: tuple[str, ...] = ()  # the projects that have used ``node``; the store fills it in
     id: int | None = None  # assigned by the store, increasing
+    episode: str | None = None  # notices with the same one repeat each other
+    others: tuple[str, ...] = ()  # nodes or job ids of the notices that were merged into this one
 
     @property
     def message_id(self) -> str:
@@ -72,30 +88,33 @@ class Notice:
 
 
 def about_nodes(events: Iterable[NodeEvent]) -> list[Notice]:
-    return [Notice(e.at, e.reason, TEXTS[e.reason].format_map(vars(e)), e.node) for e in events if e.reason in TEXTS]
+    notices = (Notice(e.at, e.reason, TEXTS[e.reason].format_map(vars(e)), e.node) for e in events if e.reason in TEXTS)
+    return [replace(notice, episode=f"{notice.node} lost") if notice.event == NodeReason.LOST else notice for notice in notices]
 
 
 def about_job(step: JobStep) -> list[Notice]:
-    """Return notices if a resume seems wrong, a pause has become long, or the job succeeds or fails.
+    """Return notices if the job seems wrong or slow, no longer saves or trains, succeeds or fails.
 
     They leave out the job's message, which may quote the script's output. A sweep or study speaks for its members, unless one
-    now waits for its user."""
+    now waits for its user or suffers an outage."""
     job = step.job
-    if job.member_of and not job.is_paused_by_verification:
-        return []
     notices: list[Notice] = []
 
     def add(at: float, event: NoticeEvent, text: str) -> None:
-        notices.append(Notice(at, event, text, job_id=job.id, project=job.project))
+        if not job.member_of or job.is_paused_by_verification or event in (NoticeEvent.LONG_PAUSE, NoticeEvent.SAVING_OVERDUE):
+            notices.append(Notice(at, event, text, job_id=job.id, project=job.project, episode=_episode(job, event)))
 
     reports = "is being suspended. It reports" if job.is_paused_by_verification else "reports"
-    for kind in (NoticeEvent.RESUME_DIFFERS, NoticeEvent.CURVE_JUMPED):
-        for event in [event for event in step.events if event.reason == kind][-1:]:
+    newest = {event.reason: event for event in step.events}
+    if job.backlog.overdue_since is None:  # a sweep that ends takes over the warnings of its best member
+        newest.pop(NoticeEvent.SAVING_OVERDUE, None)
+    for kind, advice in ADVICE.items():
+        if event := newest.get(kind):
             quote = json.dumps(cut_text(event.message, QUOTED), ensure_ascii=False)  # so that the text cannot end its quote or its line
-            add(event.at, kind, f"Job {job.name} {reports}: {quote}. See `keepstep events {job.id}`.")
-    for event in step.events:
-        if is_long_pause(event):
-            add(event.at, NoticeEvent.LONG_PAUSE, f"Job {job.name} is not training. {event.message}. See `keepstep events {job.id}`.")
+            add(event.at, kind, f"Job {job.name} {reports}: {quote}. See `keepstep events {job.id}`. {advice}.")
+    for event in filter(is_long_pause, step.events):
+        advice = f"It continues by itself once the cause is gone. If `keepstep get {job.id}` still shows a fault, you must repair that."
+        add(event.at, NoticeEvent.LONG_PAUSE, f"Job {job.name} is not training. {event.message}. {advice}")
     subject, command = f"{job.kind.capitalize()} {job.name}", "report" if job.set_state else "get"
     for event in [event for event in step.events if event.reason == job.reason][-1:]:
         if job.state is JobState.FAILED:
@@ -107,6 +126,16 @@ def about_job(step: JobStep) -> list[Notice]:
                 f"{subject} {'has its answer' if job.spec.study else 'succeeded'}. See `keepstep {command} {job.id}`.",
             )
     return notices
+
+
+def _episode(job: Job, event: NoticeEvent) -> str | None:
+    """A pause while checkpoints are overdue is the same outage. A job that now waits for its user is always news."""
+    lacks_checkpoints = job.backlog.lags.get(Tier.CHECKPOINTS, Lag()).is_overdue
+    if event is NoticeEvent.SAVING_OVERDUE or (event is NoticeEvent.LONG_PAUSE and lacks_checkpoints):
+        return f"{job.id} overdue {job.backlog.overdue_since}"
+    if event not in ADVICE:
+        return None
+    return f"{job.id} {event} {job.paused_attempt}"
 
 
 def preemptions(step: JobStep) -> list[AuditEntry]:

@@ -36,7 +36,8 @@ def is_long_pause(event: Event) -> bool:
 
 def _followed(step: JobStep, now: float) -> Pause:
     job, pause = step.job, step.job.pause
-    if job.desired is Desired.RUN and not job.state.final and job.reason != Reason.TAKEN_DOWN:
+    is_wanted = job.desired is Desired.RUN or job.reason == Reason.STORAGE_UNAVAILABLE  # a suspend may wait for it too
+    if is_wanted and not job.state.final and job.reason != Reason.TAKEN_DOWN:
         counts_steps = job.state is JobState.RUNNING and job.step is not None  # otherwise nothing would show that the pause has ended
         if pause.since is not None and (_is_in_trouble(job) or (counts_steps and job.step == pause.step)):
             return replace(pause, step=job.step)  # a restore may set the step back
@@ -47,7 +48,8 @@ def _followed(step: JobStep, now: float) -> Pause:
 
 def _is_in_trouble(job: Job) -> bool:
     lacks_attempt = bool(job.open_incidents) and job.state not in (JobState.RUNNING, JobState.SUSPENDED)
-    return job.state is JobState.RECOVERING or job.unreachable_since is not None or lacks_attempt
+    is_cut_off = job.unreachable_since is not None or job.reason == Reason.STORAGE_UNAVAILABLE
+    return job.state is JobState.RECOVERING or is_cut_off or lacks_attempt
 
 
 def _is_due(job: Job, since: float, reported_at: float | None, now: float) -> bool:

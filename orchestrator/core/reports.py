@@ -12,6 +12,7 @@ from typing import TypeVar
 from keepstep.reasons import EventReason
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.model import Event, attempt_source
+from orchestrator.core.overdue import watch_saving
 from orchestrator.core.pace import Behind
 from orchestrator.core.scheduling.turns import next_turn
 from orchestrator.core.states import AttemptState, JobState
@@ -19,7 +20,7 @@ from orchestrator.core.verification import pause_if_differs, record_incidents
 from workers.contract.messages import TERM_NUMBERS, Failure, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, Outcome
 from workers.policy.budget import trim_failures
 from workers.policy.group import KEPT_INCIDENTS
-from workers.policy.incidents import recovered, resumed, resumed_by_script, with_later_loss
+from workers.policy.incidents import correct_outage, recovered, resume_outage, resumed, resumed_by_script, with_later_loss
 
 T = TypeVar("T")
 MAX_PROBLEMS = 10  # of one attempt that get an event
@@ -41,7 +42,8 @@ def learn(d: JobDecision, report: GroupReport) -> None:
         d.attempt_is(AttemptState.ACTIVE)
     if report.version <= d.attempt.report_version and report.outcome is None:
         return
-    _record_news(d, report)
+    new_events = [event for event in report.events if event.seq > d.attempt.events_seen]
+    _record_news(d, report, new_events)
     if report.nodes is not None:
         _release_nodes(d, report.nodes)
     _follow_rollback(d, report)
@@ -72,9 +74,11 @@ def learn(d: JobDecision, report: GroupReport) -> None:
     d.learn(pace=replace(d.job.pace, behind=Behind.of(d.attempt.ranks), counted_step=report.counted_step))
     d.learn(open_incidents=known_open(d.job.open_incidents, report.incidents))
     d.learn(turn=next_turn(d.job, d.attempt, report, d.now))
+    _count_lost_steps(d, report)
     if report.started_at is not None:
         _close(d, report, report.started_at)
     pause_if_differs(d, report)
+    watch_saving(d, report, new_events)
 
 
 def _follow_rollback(d: JobDecision, report: GroupReport) -> None:
@@ -99,11 +103,10 @@ def _ran_since(report: GroupReport) -> float | None:
     return min((rank.started_at for rank in report.ranks if rank.started_at is not None), default=None)
 
 
-def _record_news(d: JobDecision, report: GroupReport) -> None:
+def _record_news(d: JobDecision, report: GroupReport, events: list[GroupEvent]) -> None:
     """Save the new records of a report. Each report repeats the whole attempt, so skip what was saved before."""
     seen = d.attempt
     trains_now = report.phase is GroupPhase.RUNNING and (d.job.state is not JobState.RUNNING or report.generation != seen.generation)
-    events = [event for event in report.events if event.seq > seen.events_seen]
     checkpoints = _behind(report.checkpoints, [c.committed_at for c in report.checkpoints], seen.checkpoints_seen)
     # Incidents may change until a later generation trains, which closes them.
     incidents = [i for i in report.incidents if i.generation >= seen.generation - 1 or trains_now or report.outcome is not None]
@@ -161,15 +164,31 @@ def known_open(old: tuple[Incident, ...], new: tuple[Incident, ...]) -> tuple[In
     return tuple(i for i in known.values() if i.recovered_at is None)[-KEPT_INCIDENTS:]
 
 
+def _count_lost_steps(d: JobDecision, report: GroupReport) -> None:
+    """Add this attempt's first restore to the incidents of earlier ones. Its own incidents have all later losses."""
+    first = report.first_restore
+    earlier = tuple(i for i in d.job.open_incidents if i.attempt < report.attempt)
+    if first is None or not earlier or report.counted_step is not None:
+        return
+    # A history proves that the script reports steps, even if none has reached the server.
+    counted = tuple(replace(i, last_step=0, at_least=True) if first.last and i.last_step is None else i for i in earlier)
+    counted = known_open(counted, tuple(resume_outage(counted, first.step, first.source, first.newest_step)))
+    counted = known_open(counted, tuple(correct_outage(counted, first.last, d.job.created_at)))
+    d.record(incidents=tuple(i for i in counted if i not in earlier))
+    d.learn(open_incidents=known_open(d.job.open_incidents, counted))
+
+
 def _close(d: JobDecision, report: GroupReport, recovered_at: float) -> None:
     """Close the incidents that earlier attempts left open, since this attempt has trained."""
     earlier = [i for i in d.job.open_incidents if i.attempt < report.attempt]
     if not earlier:
         return
-    closed = (recovered(resumed(i, report.resumed_step, report.restored_from), recovered_at) for i in earlier)
+    if report.counted_step is None:  # coordinators of 0.2 report no first restore
+        earlier = [resumed(i, report.resumed_step, report.restored_from) if i.resumed_step is None else i for i in earlier]
+    closed = (recovered(i, recovered_at) for i in earlier)
     later = d.job.protection.later_stage
     record_incidents(d, report, (with_later_loss(i, later) if report.counted_step is None else _with_counted(i, report) for i in closed))
-    d.learn(open_incidents=tuple(i for i in d.job.open_incidents if i not in earlier))
+    d.learn(open_incidents=tuple(i for i in d.job.open_incidents if i.attempt >= report.attempt))
 
 
 def _with_counted(incident: Incident, report: GroupReport) -> Incident:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from urllib.parse import unquote
 
 from orchestrator.core.access import ALL_PROJECTS
+from orchestrator.core.digests import recent
 from orchestrator.core.notices import Notice, NoticeEvent
 
 FIRST_RETRY_S, LONGEST_RETRY_S = 4.0, 300.0
@@ -30,7 +31,8 @@ CLUSTER_EVENTS = (NoticeEvent.BREAKER_TRIPPED, NoticeEvent.BREAKER_RESET, Notice
 SETTING = "webhook_url"  # the name of the target that stands for this setting
 SETTING_EVENTS = (
     NoticeEvent.JOB_FAILED, NoticeEvent.CURVE_JUMPED, NoticeEvent.NODE_CORDONED, NoticeEvent.NODE_DRAINING, NoticeEvent.NODE_UNCORDONED,
-    NoticeEvent.NODE_LOST, NoticeEvent.RESUME_DIFFERS, *CLUSTER_EVENTS,
+    NoticeEvent.NODE_LOST, NoticeEvent.RESUME_DIFFERS, NoticeEvent.LONG_PAUSE, NoticeEvent.SAVING_OVERDUE, NoticeEvent.DIVERGED,
+    NoticeEvent.REPLICAS_DIFFER, NoticeEvent.SLOWDOWN, *CLUSTER_EVENTS,
 )  # fmt: skip
 
 
@@ -43,6 +45,7 @@ class Health:
     error: str = ""  # of the last failure; it stays after a success
     failures: int = 0  # in a row
     dropped: int = 0  # notices that the target never got
+    heard: dict[str, float] = field(default_factory=dict)  # when it last got each recent topic and episode; see ``digests``
 
     @property
     def retry_at(self) -> float | None:
@@ -63,9 +66,9 @@ class Result:
     error: str = ""
     is_final: bool = False
 
-    def added_to(self, health: Health) -> Health:
+    def added_to(self, health: Health, keys: tuple[str, ...] = ()) -> Health:
         if not self.error:
-            return replace(health, sent_at=self.at, failures=0)
+            return replace(health, sent_at=self.at, failures=0, heard=recent(health.heard, self.at) | dict.fromkeys(keys, self.at))
         failures = 0 if self.is_final else health.failures + 1
         return replace(health, failed_at=self.at, error=self.error, failures=failures, dropped=health.dropped + self.is_final)
 
@@ -80,7 +83,7 @@ class Target:
     service: str
     sealed: str | None
     created_at: float
-    health: Health = Health()
+    health: Health = field(default_factory=Health)
     id: int | None = None  # assigned by the store, never used twice
     created_with: str | None = None  # id of the token with which it ends; None: the server's own
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.states import Desired
@@ -30,7 +31,7 @@ def record_incidents(d: JobDecision, report: GroupReport, changed: Iterable[Inci
 def give_up_verdicts(d: JobDecision) -> None:
     """Complete the incidents that still wait for an attempt that has ended."""
     detail = "The attempt ended before a repeated step was compared"
-    d.record(incidents=tuple(_mark_unverified(incident, detail) for incident in d.attempt.intake.awaiting_verdict))
+    d.record(incidents=tuple(mark_unverified(incident, detail) for incident in d.attempt.intake.awaiting_verdict))
     d.learn_attempt(intake=replace(d.attempt.intake, awaiting_verdict=()))
 
 
@@ -52,7 +53,7 @@ def _awaits_verdict(incident: Incident) -> bool:
     return incident.recovered_at is not None and incident.verification is None
 
 
-def _mark_unverified(incident: Incident, detail: str) -> Incident:
+def mark_unverified(incident: Incident, detail: str) -> Incident:
     return replace(incident, verification=Verification.UNVERIFIED, verification_detail=detail)
 
 
@@ -60,13 +61,13 @@ def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
     if not _awaits_verdict(incident):
         return incident
     if incident.action == FollowUp.RESTART_RANK:
-        return _mark_unverified(incident, "Only one rank restarted, so no step was repeated")
+        return mark_unverified(incident, "Only one rank restarted, so no step was repeated")
     if report.protection is None:
-        return _mark_unverified(incident, "An earlier release of KeepStep ran this attempt")
+        return mark_unverified(incident, "An earlier release of KeepStep ran this attempt")
     if incident.attempt == report.attempt:  # the coordinator completes its own incidents
         return incident
-    if not report.resumes:
-        return _mark_unverified(incident, "The new attempt has repeated no step that KeepStep could compare")
+    if not report.resumes or (report.first_restore and report.first_restore.source is Source.NONE):
+        return mark_unverified(incident, "The new attempt has repeated no step that KeepStep could compare")
     return _apply_resume(incident, report.resumes[0])
 
 

@@ -1,7 +1,7 @@
 """Sends saved notices to their targets.
 
 - Only the leading server sends. It removes a notice after the receiver has accepted it, so a crash can repeat a notice but not lose it.
-- Each target gets its notices oldest first, in a thread of its own. So a dead or slow one delays no other.
+- Each target gets its messages in a thread of its own. So a dead or slow one delays no other.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, contextmanager
 
 from orchestrator.adapters.db.notices import SqlOutbox
 from orchestrator.core.access import ALL_PROJECTS
+from orchestrator.core.digests import plan_digests
 from orchestrator.core.targets import GIVE_UP_S, SETTING, SETTING_EVENTS, Result, Target, service_of
 from orchestrator.errors import LeaseLost, Unavailable
 from orchestrator.notices.targets import Targets
@@ -64,13 +65,18 @@ class Courier:
     def _serve(self, target: Target, fence: int) -> None:
         """Send the target's notices until one must be repeated."""
         with self._surviving():
-            while not self._stopping.is_set() and self._fence() == fence and (notice := self._outbox.oldest(target)):
-                if (now := self._clock.now()) - notice.at > GIVE_UP_S:
+            digests, repeats = plan_digests(self._outbox.pending(target), target.health.heard, self._clock.now())
+            self._outbox.discard(target, repeats, fence)
+            for digest in digests:
+                if self._stopping.is_set() or self._fence() != fence:
+                    return
+                notice = digest.notice
+                if (now := self._clock.now()) - max(part.at for part in digest.parts) > GIVE_UP_S:
                     cause = target.health.error if target.health.failures else "a notice could not be sent for a day"
                     result = Result(now, cause, is_final=True)
                 else:
                     result = self._targets.send(target, notice)
-                self._outbox.save_result(target, notice, result, fence)
+                self._outbox.save_result(target, digest, result, fence)
                 if result.is_final:
                     _log.error("target %s: %s; KeepStep dropped this notice: %s", target.name, result.error, notice.text)
                 elif result.error:

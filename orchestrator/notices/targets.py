@@ -11,6 +11,7 @@ from orchestrator.adapters import senders
 from orchestrator.adapters.db.notices import SqlOutbox
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.access import ALL_PROJECTS
+from orchestrator.core.digests import Digest
 from orchestrator.core.notices import TEST, Notice
 from orchestrator.core.targets import CLUSTER_EVENTS, SETTING, WEBHOOKS, Result, Target, service_of
 from orchestrator.errors import Locked, NotFound, Refused, Unavailable
@@ -73,7 +74,7 @@ class Targets(OnBehalf):
         project = None if target.project == ALL_PROJECTS else target.project
         notice = Notice(self._clock.now(), TEST, f"This is a test of the target {name}, sent by {self.principal.actor}.", project=project)
         result = replace(self.send(target, notice), is_final=False)
-        self._outbox.save_result(target, notice, result, None)
+        self._outbox.save_result(target, Digest(notice), result, None)
         self.principal.audit(detail=result.error or "sent")
         return result
 

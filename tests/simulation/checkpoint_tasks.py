@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from keepstep.snapshot.format import age_key, folder_name
 from tests.simulation.agents import SimAgent
 from tests.simulation.clock import Dice
+from tests.simulation.step_logs import StepLogs
 from workers.contract.agent_messages import CheckpointFound, RestoreTestResult
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord
@@ -35,6 +36,7 @@ class Storage:
     commits: dict[str, dict[str, CheckpointRecord]] = field(default_factory=dict)
     full: set[str] = field(default_factory=set)  # jobs that cannot write
     away_until: float = 0.0  # no node can use it
+    logs: StepLogs = field(default_factory=StepLogs)
 
     def found(self, job_id: str) -> tuple[CheckpointFound, ...]:
         """Newest first."""

@@ -18,6 +18,7 @@ from orchestrator.core.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptSt
 from orchestrator.errors import Unavailable
 from tests.simulation.checkpoint_tasks import Storage
 from tests.simulation.clock import Crash, Dice
+from workers.contract.messages import Incident
 
 
 class Violation(BaseException):
@@ -144,6 +145,12 @@ def check_labels(job: Job, held: list[dict[str, str]]) -> None:
         raise Violation(f"one GPU type at a time: {job.id} holds {held}")
     if asked.same_label and len({labels[asked.same_label] for labels in held}) > 1:
         raise Violation(f"one value of same_label at a time: {job.id} holds {held}")
+
+
+def check_lost_steps(job: Job, incidents: Sequence[Incident], storage: Storage) -> None:
+    counted, real = sum(incident.lost_steps or 0 for incident in incidents), storage.logs.lost_steps(job.id)
+    if job.state is JobState.SUCCEEDED and counted > real:  # fewer is possible, because a job that needs more nodes has no incident
+        raise Violation(f"no lost step counts twice: {counted}, but the log of {job.id} shows {real}")
 
 
 def check_verdict(job: Job, attempts: list[Attempt], user_error: bool) -> None:

@@ -25,7 +25,7 @@ from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler
 from tests.simulation.audit import Audit
-from tests.simulation.checks import CheckedStore, Violation, check_labels, check_verdict
+from tests.simulation.checks import CheckedStore, Violation, check_labels, check_lost_steps, check_verdict
 from tests.simulation.clock import Crash, Dice, JumpyClock, SimClock, at_once
 from tests.simulation.cluster import SimCluster
 from tests.simulation.leases import DicedLeases, add_lease
@@ -313,6 +313,7 @@ class Run:
         for job_id in self.jobs:
             job, attempts = self.job(job_id), self.store.attempts(job_id)
             check_verdict(job, attempts, job_id in self.user_errors)
+            check_lost_steps(job, self.store.incidents(job_id, 1000, None)[0], self.cluster.storage)
             if any(attempt.state is not AttemptState.ENDED for attempt in attempts):
                 raise Violation(f"no attempt outlives its job: {job_id}")
 

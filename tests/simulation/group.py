@@ -138,6 +138,7 @@ class SimGroup:
         after = int(min(after, max(before + 1, stop_at)))
         for rank in ranks:
             rank.reach(after, now)
+        self.storage.logs.add(self.spec, self.agents[0].generation, after, now)
         for agent in self.agents:
             agent.compare(self.repeats_as)
         reached = max(before, *(agent.restore.reached_step for agent in self.agents if agent.restore))
@@ -173,7 +174,9 @@ class SimGroup:
             seen, stage = replace(self._seen(now), results=self.tasks.results()), self.group.stage
             if not self.agents and self.shell.end_request is None:
                 return  # its placement group has no room yet
+            seen = replace(seen, last_step=self.storage.logs.last_step(self.group))
             decision, unsaved = self.shell.decide(seen, now)
+            self.storage.logs.launch(self.group)
             self._saving = (self.shell.saved(now), self.shell.keepers) if unsaved else None
             if self.group.stage is Stage.ENDED and stage is not Stage.ENDED:
                 self.over_at = now

@@ -304,6 +304,7 @@ class Incident:
     verification: Verification | None = None  # None until the resume has a verdict
     verification_detail: str = ""
     verification_steps: int = 0  # repeated on purpose. With ``lost_steps``, they add up to ``last_step - resumed_step``
+    at_least: bool = False  # no agent saw the ranks end, so they may have made more steps, or stood for longer
 
     @property
     def key(self) -> tuple[int, int, int]:
@@ -315,6 +316,27 @@ class Incident:
         """The incident in one line."""
         follows = ": ".join(filter(None, (FOLLOW_UPS[self.action], self.action_reason)))
         return "; ".join(filter(None, (f"{self.kind}: {self.evidence}", self.hint, follows)))
+
+
+@dataclass(frozen=True)
+class LastStep:
+    """The end of the metric history before a restart. ``seconds``: of one step."""
+
+    attempt: int
+    generation: int
+    step: int
+    at: float
+    seconds: float
+
+
+@dataclass(frozen=True)
+class FirstRestore:
+    """Where an attempt took over from the earlier ones, and how far these had come. Other fields are those of a ``RestoreOrder``."""
+
+    step: int
+    source: Source
+    newest_step: int | None = None
+    last: LastStep | None = None
 
 
 @dataclass(frozen=True)
@@ -421,4 +443,5 @@ class GroupReport:
     run_ended: RunEnded | None = None  # the outcome that an earlier attempt left in storage
     protection: ProtectionState | None = None  # None from coordinators of 0.2
     resumes: Annotated[tuple[ResumeResult, ...], Limits(200)] = ()  # of this attempt, oldest first
+    first_restore: FirstRestore | None = None
     schema: int = SCHEMA

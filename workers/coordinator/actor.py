@@ -175,6 +175,7 @@ class Coordinator:
             storage_hangs=self.checkpoints.storage_hangs,
             others=members[size:],
             outputs=self._outputs,
+            last_step=self.listing.last_step,
             released=frozenset(self.agents.released),
         )
 

@@ -23,10 +23,12 @@ from workers.checkpoint.storage import local_path
 from workers.checkpoint.verification_files import find_base, mark_kept, remove_bases
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
 from workers.contract.group_spec import GroupSpec
-from workers.contract.messages import Origin, RunEnded
+from workers.contract.messages import LastStep, Origin, RunEnded
 from workers.contract.protection import ProtectionState, Rollback
+from workers.metrics.history import History
 from workers.policy.accounting import timesheet
 from workers.policy.group import Group, Stage
+from workers.policy.incidents import needs_last_step
 from workers.system.background import in_thread, start_thread
 from workers.system.private_files import explain_planted
 
@@ -49,6 +51,13 @@ class Listing:
     run_ended: RunEnded | None = None
     _swept_generation: int | None = None  # the base checkpoints before it were removed
     _marks: dict[int | Rollback, Future[None]] = field(default_factory=dict)  # the writes, by kept step or rollback
+    _last_steps: dict[int, Future[LastStep | None]] = field(default_factory=dict)  # the newest read, by generation
+
+    @property
+    def last_step(self) -> LastStep | None:
+        """No recovery waits for it. Without it, the incident's figures are still lower bounds."""
+        read = self._last_steps.get(self.group().generation)
+        return read.result() if read and read.done() and not read.exception() else None
 
     def keep_up(self) -> None:
         """Drop the listing and the base checkpoint when the recovery is over, and write marks. Call this after each decision."""
@@ -58,6 +67,9 @@ class Listing:
         if group.stage in (Stage.TRAINING, Stage.CLOSING) and group.generation != self._swept_generation:
             self._swept_generation = group.generation  # if this fails, the next generation tries again
             start_thread(remove_bases, self.spec.storage_url, self.spec.attempt, group.generation)
+        if needs_last_step(group) and group.generation not in self._last_steps:
+            before = (self.spec.attempt, group.generation)
+            self._last_steps = {group.generation: start_thread(lambda: History(self.spec.storage_url, before).last_step())}
         if group.kept_step is not None:
             self._mark(mark_kept, group.kept_step)
         for rollback in group.protection.rollbacks:

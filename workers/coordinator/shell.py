@@ -83,7 +83,7 @@ class Shell:
             group = replace(group, generation=max(group.generation, *(one.status.generation for one in found)))
             group = group.close(now, Outcome.LOST, Reason.NODE_LOST, text)
         elif kept is not None:
-            group = group.say(now, EventReason.COMPONENT_RESTARTED, "a new coordinator took over; the ranks were not affected")
+            group = group.say(now, EventReason.COMPONENT_RESTARTED, "a new coordinator took over")
         self.group = group
         return now
 
@@ -200,6 +200,7 @@ class Shell:
             nodes=node_report(group) if self.term else None,
             timesheet=timesheet(group, now) if self.term else None,
             run_ended=seen.run_ended,
+            first_restore=group.first_restore,
             resumes=group.verification.resumes,
             protection=group.protection if self.term else None,
         )

@@ -22,8 +22,9 @@ import numpy as np
 from keepstep.protocol.status_page import MAX_STEP
 from keepstep.rank.metric_buffer import MAX_NAMES
 from workers.checkpoint.storage import File, RemoteFolder, open_folder
+from workers.contract.messages import LastStep
 from workers.metrics.segment import MAX_POINTS, Contents, Damaged, decode, encode, summarize
-from workers.metrics.series import Downsampler, Series, between, level_for
+from workers.metrics.series import STEP, TIME, Downsampler, Series, between, level_for
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -78,6 +79,17 @@ class History:
         """Return the first step of each generation that has a segment."""
         places = reversed([_place(file) for file in self._files()])
         return {generation: 1 if merged else step for _, generation, step, merged in places}
+
+    def last_step(self) -> LastStep | None:
+        """Return the newest point of the newest generation."""
+        files = self._files()
+        stored = _read(self._folder.url, files[-1], summary=False).series if files else {}
+        if not stored:
+            return None
+        points = max(stored.values(), key=lambda series: series[-1, STEP])
+        durations = np.diff(points[:, TIME]) / np.diff(points[:, STEP]).clip(1)
+        seconds = float(np.median(durations)) if len(durations) else 0.0
+        return LastStep(*_place(files[-1])[:2], int(points[-1, STEP]), float(points[-1, TIME]), seconds)
 
     def overview(self, names: Collection[str], first: int, last: int, points: int) -> dict[str, Series]:
         """Return the steps ``first`` to ``last`` in at most ``points`` buckets per metric."""

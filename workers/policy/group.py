@@ -17,10 +17,12 @@ from workers.contract.messages import (
     CheckpointCheck,
     CheckpointRecord,
     Failure,
+    FirstRestore,
     Grant,
     GroupEvent,
     GroupPhase,
     Incident,
+    LastStep,
     NodePlace,
     Outcome,
     RankReport,
@@ -221,6 +223,7 @@ class Group:
     failures: tuple[Failure, ...] = ()
     incidents: tuple[Incident, ...] = ()
     recovery: Recovery | None = None
+    first_restore: FirstRestore | None = None
     nonfinite: tuple[str, ...] = ()  # metrics of this generation that an event reported as NaN or infinite
     stacks_asked_at: float | None = None  # when the stacks of silent ranks were requested
     doubts: tuple[str, ...] = ()  # reasons of this attempt's warnings about every resume
@@ -515,6 +518,7 @@ class Observation:
     grant: Grant | None = None  # the newest one
     released: frozenset[int] = frozenset()  # retired nodes of which nothing is left
     outputs: OutputsResult | None = None
+    last_step: LastStep | None = None  # before this generation, if ``incidents.needs_last_step``
     # since the last decision
     results: tuple[Result, ...] = ()  # of checkpoint tasks
     notes: tuple[Note, ...] = ()

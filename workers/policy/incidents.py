@@ -1,19 +1,23 @@
-"""PURE: opens an incident at each failure and closes it when a later generation trains. The server does the same for lost attempts."""
+"""PURE: opens an incident at each failure and closes it when a later generation trains. The server does the same for lost attempts.
+
+Invariant: each lost step counts in one incident, even if an outage has several.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
 from keepstep.reasons import EventReason
-from workers.contract.messages import FollowUp, Incident, RankReport
+from workers.contract.agent_messages import RestoreOrder
+from workers.contract.messages import FirstRestore, FollowUp, Incident, LastStep, RankReport
 from workers.contract.protection import LaterStage
 from workers.policy.causes import Cause
 from workers.policy.counted_steps import resumed_step
-from workers.policy.group import KEPT_INCIDENTS, Group, Recovery
+from workers.policy.group import KEPT_INCIDENTS, Group, Observation, Recovery, Stage
 from workers.policy.verdict import Verdict
 
 
@@ -34,6 +38,14 @@ def amend(group: Group, **facts: Any) -> Group:
 
 def _node_name(group: Group, node_id: str | None) -> str | None:
     return next((place.label for place in group.spec.nodes if place.node_id == node_id), None)
+
+
+def with_witnesses(verdict: Verdict, group: Group, seen: Observation) -> Verdict:
+    """Add what the remaining agents saw. A coordinator that was away learns of a loss long after the ranks have ended."""
+    statuses = [a.status for a in seen.agents if a.status and a.missing_since is None and not (a.died or a.node_lost)]
+    ranks = [r for status in statuses for r in status.ranks if r.generation == group.generation and not r.serves]
+    ends = [r.ended_at for r in ranks if r.ended_at is not None and r.exit_code != 0]
+    return replace(verdict, at=min([verdict.at, *ends]), is_unwitnessed=not ranks)
 
 
 def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -> Incident:
@@ -66,6 +78,7 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
         stacks=verdict.stacks,
         drill=verdict.drill,
         last_step=max([*steps, restored]) if knows_step else None,
+        at_least=verdict.is_unwitnessed,
         phases_ms={"detect": round(max(0.0, now - at) * 1000, 3)},
     )
 
@@ -79,10 +92,67 @@ def resumed(incident: Incident, step: int | None, source: Source, newest_step: i
     incident = replace(incident, resumed_step=step, restored_from=source, lost_steps=None, verification_steps=0)
     if step is None or incident.last_step is None:
         return incident
-    if newest_step is None:
-        return replace(incident, lost_steps=max(0, incident.last_step - step))
+    newest_step = step if newest_step is None else newest_step
     last_step = max(incident.last_step, newest_step)  # the last reports may be older than the last snapshots
     return replace(incident, last_step=last_step, lost_steps=last_step - newest_step, verification_steps=newest_step - step)
+
+
+def resume_outage(incidents: Sequence[Incident], step: int, source: Source, newest_step: int | None) -> list[Incident]:
+    """Return those of the open ``incidents`` that a restore changes. Ranks have not run between them, so the first has the whole loss."""
+    counted = [i for i in incidents if not i.number and i.last_step is not None]
+    waiting = [i for i in counted if i.resumed_step is None] or counted[-1:]  # else the last restore has failed
+    later = (resumed(replace(i, last_step=0), step, source, newest_step) for i in waiting[1:])
+    return [resumed(waiting[0], step, source, newest_step), *later] if waiting else []
+
+
+def correct_outage(incidents: Sequence[Incident], last: LastStep | None, not_before: float) -> list[Incident]:
+    """Return the open incident that ended the ranks which made the ``last`` step, with that step and its time. Empty if agents saw them."""
+    if last is None:
+        return []
+    own = [i for i in incidents if i.attempt == last.attempt and i.generation <= last.generation and not i.number]
+    if not own or not (incident := own[-1]).at_least or incident.last_step is None or incident.lost_steps is None:
+        return []
+    unseen = max(0, last.step - incident.last_step)
+    stopped_at = last.at + max(0, incident.last_step - last.step) * last.seconds  # not each step has metrics
+    at = stopped_at if not_before <= stopped_at < incident.at else incident.at
+    return [replace(incident, at=at, last_step=incident.last_step + unseen, lost_steps=incident.lost_steps + unseen)]
+
+
+def _open(group: Group) -> list[Incident]:
+    return sorted((i for i in group.incidents if i.recovered_at is None and not i.number), key=lambda i: i.key)
+
+
+def _update(group: Group, incidents: Iterable[Incident]) -> Group:
+    changed, recovery = {i.key: i for i in incidents}, group.recovery
+    if recovery is not None:
+        recovery = replace(recovery, incident=changed.get(recovery.incident.key, recovery.incident))
+    return replace(group, incidents=tuple(changed.get(i.key, i) for i in group.incidents), recovery=recovery)
+
+
+def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
+    """Record where the next generation resumes: in the open incidents, and for those of earlier attempts, which the server has."""
+    if group.recovery is not None:
+        group = put(group, group.recovery.incident)
+    if group.counted_step is not None:  # the script reports no steps, and restores nothing
+        return group
+    if group.first and (group.first_restore is None or group.recovery is None):
+        group = replace(group, first_restore=FirstRestore(restore.step, restore.source, restore.newest_step))
+    return _update(group, resume_outage(_open(group), restore.step, restore.source, restore.newest_step))
+
+
+def needs_last_step(group: Group) -> bool:
+    """Return whether ranks start whose predecessors may have trained unseen."""
+    if group.stage is not Stage.TRAINING or group.training:
+        return False
+    return (group.first and group.spec.attempt > 1) or any(i.at_least for i in _open(group))
+
+
+def remember_last_step(group: Group, last: LastStep | None) -> Group:
+    if last is None or group.training:
+        return group
+    if last.attempt < group.spec.attempt and group.first_restore is not None:
+        return replace(group, first_restore=replace(group.first_restore, last=last))
+    return _update(group, correct_outage(_open(group), last, group.books.opened_at))
 
 
 def doubt(reasons: Iterable[str]) -> str:
@@ -102,14 +172,14 @@ def _describe_cost(group: Group, incident: Incident) -> str:
     """Return the lost steps of a recovery, and what was compared."""
     if incident.lost_steps is None:
         return ""
-    resumes = group.verification.resumes
+    resumes, bound = group.verification.resumes, "at least " * incident.at_least
     verification = resumes[-1].verification if resumes else None
     if verification is Verification.DIFFERS:
-        return f", {lost_text(group, incident.lost_steps + incident.verification_steps, differs=True)}"
+        return f", {bound}{lost_text(group, incident.lost_steps + incident.verification_steps, differs=True)}"
     if group.doubts:
-        text, on_purpose = f", {lost_text(group, incident.lost_steps + incident.verification_steps)}", ""
+        text, on_purpose = f", {bound}{lost_text(group, incident.lost_steps + incident.verification_steps)}", ""
     else:
-        text = f", {lost_text(group, incident.lost_steps)}"
+        text = f", {bound}{lost_text(group, incident.lost_steps)}"
         on_purpose = f", {incident.verification_steps} repeated on purpose" if incident.verification_steps else ""
     if not resumes or incident.restored_from is Source.NONE:
         return text
@@ -165,14 +235,28 @@ def now_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gro
     if group.first:
         started = min([now, *(r.ended_at for r in ranks if r.ended_at is not None)])  # ranks may have ended before we noticed
         group = replace(group, started_at=started)
+    outage = _open(group)
     group, incident = _close_all(group, ranks, now)
     if incident is not None:
+        incident = _with_earlier(incident, [i for i in outage if i.key != incident.key])
         message = f"{incident.cause}: {_how_recovered(group, incident)}{_describe_cost(group, incident)}"
         group = group.say(now, EventReason.RECOVERED, message, incident.blamed_rank)
     full = len(group.spec.nodes) == group.spec.resources.nodes  # then all sizes get another chance
     elastic = group.roster.elastic or all(r.elastic for r in ranks)
     group = group.with_roster(elastic=elastic, last_trained_size=None, failed_sizes=frozenset() if full else group.roster.failed_sizes)
     return replace(group, training=True)
+
+
+def _with_earlier(incident: Incident, earlier: Sequence[Incident]) -> Incident:
+    """Return a closed incident with the figures of its whole outage."""
+    if not earlier or incident.lost_steps is None or incident.recovery_seconds is None:
+        return incident
+    return replace(
+        incident,
+        lost_steps=incident.lost_steps + sum(i.lost_steps or 0 for i in earlier),
+        recovery_seconds=incident.recovery_seconds + max(0.0, incident.at - earlier[0].at),
+        at_least=incident.at_least or any(i.at_least for i in earlier),
+    )
 
 
 def _how_recovered(group: Group, incident: Incident) -> str:
@@ -185,7 +269,7 @@ def _how_recovered(group: Group, incident: Incident) -> str:
         return "the script runs again, but KeepStep cannot tell which steps it repeats"
     if "first_step" in incident.phases_ms:
         source = "the script's own checkpoint" if is_counted else incident.restored_from
-        return f"recovered in {incident.recovery_seconds:.3f} s from {source}"
+        return f"recovered in {'at least ' * incident.at_least}{incident.recovery_seconds:.3f} s from {source}"
     silent = "the script has made no new step" if group.reports_steps or is_counted else "the script reports no steps"
     return f"relaunched in {incident.recovery_seconds:.3f} s; {silent}, so KeepStep cannot tell when training continued"
 
@@ -203,7 +287,6 @@ def _close_all(group: Group, ranks: tuple[RankReport, ...], now: float) -> tuple
 
     for incident in group.incidents:
         if incident.recovered_at is None and incident.key != newest.key:
-            closed = resumed(incident, newest.resumed_step, newest.restored_from, group.restore.newest_step if group.restore else None)
-            group = put(group, completed(recovered(closed, newest.recovered_at)))
+            group = put(group, completed(recovered(incident, newest.recovered_at)))
     newest = completed(newest)
     return replace(put(group, newest), recovery=None), newest

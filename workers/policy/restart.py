@@ -50,7 +50,7 @@ from workers.policy.group import (
 )
 from workers.policy.hang_check import check_hang
 from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
-from workers.policy.incidents import now_training
+from workers.policy.incidents import now_training, remember_last_step, with_witnesses
 from workers.policy.lineup import keep_roster
 from workers.policy.lost_nodes import breaks
 from workers.policy.outputs import await_outputs
@@ -129,6 +129,7 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
             continue
         if not (note.again and any((e.reason, e.message, e.rank) == (note.reason, note.text, note.rank) for e in group.events)):
             group = group.say(now, note.reason, note.text, note.rank, note.generation)
+    group = remember_last_step(group, seen.last_step)
     group = set_preparing(group, _preparing(group, seen), now)
     if group.spec.roles:
         group = replace(group, serving=tuple(settled(r, now) for r in ranks_of(group, seen, serving=True)) or group.serving)
@@ -212,7 +213,7 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
     judged = (*ranks, *needed(group, ranks))
     disturbed, verdict = disturbance(group, seen, now), judge(judged)
     if disturbed is not None and (verdict is None or all(secondary(r) for r in judged if failed(r))):
-        return fail(group, now, disturbed)
+        return fail(group, now, with_witnesses(disturbed, group, seen))
     if (moving := finish_move(group, seen, ranks, now)) is not None:
         return moving
     if verdict is not None:

@@ -17,7 +17,7 @@ from workers.policy.ending import STOP_LIMIT_S, close_group, lose_group
 from workers.policy.failing import disturbance, fail, stop_ranks
 from workers.policy.fetching import state_is_ready
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, all_stopped, holders
-from workers.policy.incidents import lost_text, put, resumed
+from workers.policy.incidents import count_lost_steps, lost_text
 from workers.policy.locating import newest_generation, report_gone, skip_damaged, without_storage
 from workers.policy.repeating import is_doubtful_repeat, plan_repeat
 from workers.policy.rollback import begin_repeat, drop_abandoned
@@ -151,11 +151,8 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
     group, restore = plan_repeat(group, seen, restore, now)
     group = report_gone(group, seen, now, restore)
     group = begin_repeat(group, restore, now)
+    group = count_lost_steps(group, restore)
     recovery = group.recovery
-    if recovery is not None:
-        if recovery.incident.last_step is not None and group.counted_step is None:  # else the script reports no steps, and restores nothing
-            recovery = replace(recovery, incident=resumed(recovery.incident, restore.step, restore.source, restore.newest_step))
-        group = put(group, recovery.incident)
     if (group.move is not None or group.unfetched) and (recovery is None or recovery.incident.cause == Cause.SICK_NODE):
         group = group.say(now, EventReason.RESTORING, _moved_text(group, restore))
     elif recovery is None and restore.source == Source.STORAGE:
@@ -167,7 +164,6 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
         move=None,
         generation=newest_generation(group, seen) + 1,
         restore=restore,
-        recovery=recovery,
         training=False,
         nonfinite=(),
     )

@@ -76,6 +76,7 @@ class Verdict:
     stacks: dict[int, str] = field(default_factory=dict)
     advice: str = ""  # more facts, and the setting to change
     node: str | None = None  # the node to blame, if no rank is
+    is_unwitnessed: bool = False  # no agent is left that knows how far the ranks came
 
     @property
     def from_outside(self) -> bool:

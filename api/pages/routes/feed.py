@@ -21,7 +21,9 @@ Show = Literal["notable", "ends", "failures", "preemptions", "warnings", "nodes"
 def feed_page(request: Request, here: ServerContext, show: Show = "notable", cursor: Cursor = None) -> Response:
     now, topics = here.clock.now(), None if show == "all" else [*Topic] if show == "notable" else [Topic(show)]
     items, following = here.queries.feed.page(topics, threads.PAGE, cursor)
+    is_buried = following is not None and cursor is None and show == "notable"
+    overview = here.queries.feed.overview(now - 30 * DAY) if is_buried else []
     return page(
         request, "feed.html", summary=here.queries.feed.summary(now - DAY), rows=[feed.row(item, now) for item in items],
-        filters=feed.FILTERS, show=show, cursor=cursor, following=following,
+        filters=feed.FILTERS, show=show, cursor=cursor, following=following, overview=[feed.row(item, now) for item in overview],
     )  # fmt: skip

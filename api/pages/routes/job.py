@@ -81,7 +81,7 @@ def _set_page(request: Request, here: UseCases, job: Job, sort: int | None, desc
         request, "report/page.html", job=job, **reports.values(report), sort=sort, descending=descending,
         members=reports.sorted_members(report, sort, descending) if is_sweep else [],
         trials=[] if is_sweep else _list_trials(here, job),
-        warnings=job_warnings.distinct(_warnings(here, job)), events=here.queries.events(job.id, FEW + 1, None, newest_first=True)[0],
+        warnings=job_warnings.of_job(job, _warnings(here, job)), events=here.queries.events(job.id, FEW + 1, None, newest_first=True)[0],
     )  # fmt: skip
 
 
@@ -187,7 +187,7 @@ def _overview(
         headline=headline(job, ledger.totals, forecast, reports, now), rail=strips.rail, main_metric=main_metric(job.metrics),
         run=timeline(offered[span][1], attempts, incidents, checkpoints, curve, now) if attempts else None,
         draw=draw, curve=curve, ranges=offered, span=span,
-        incidents=incidents, latest=_views(here, job, incidents, warnings, FEW, None)[0], warnings=job_warnings.distinct(warnings),
+        incidents=incidents, latest=_views(here, job, incidents, warnings, FEW, None)[0], warnings=job_warnings.of_job(job, warnings),
         frequent_node=frequent_node(incidents), longest=longest(incidents),
         ranks=ranks, deviations={row.report.rank: row.deviation for row in ranks if row.deviation is not None},
         checkpoints=checkpoints, events=events, outputs=outputs, failure_advice=advise_after_failure(job),

@@ -25,6 +25,7 @@ class Row(NamedTuple):
 
     item: FeedItem
     day: str
+    date: str
     clock: str
     shape: str
     title: str
@@ -35,4 +36,4 @@ def row(item: FeedItem, now: float) -> Row:
     time, notable = local(item.at), NOTABLE.get(item.reason)
     day = {0: "Today", 1: "Yesterday"}.get((local(now).date() - time.date()).days, f"{time:%A, %b} {time.day}, {time.year}")
     shape, title = (SHAPES[notable.tone], notable.title) if notable else ("", item.reason)
-    return Row(item, day, f"{time:%H:%M:%S}", shape, title, "" if item.actor == KEEPSTEP else item.actor)
+    return Row(item, day, f"{time:%b} {time.day}", f"{time:%H:%M:%S}", shape, title, "" if item.actor == KEEPSTEP else item.actor)

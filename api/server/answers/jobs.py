@@ -43,7 +43,7 @@ def job_answer(job: Job, warnings: Sequence[Event], folder: str, forecast: CostF
         world_size=job.spec.resources.world_size, created_at=utc(job.created_at), started_at=utc_or_none(job.started_at),
         ended_at=utc_or_none(job.ended_at), suspended_at=utc_or_none(suspended_at), checkpoint_step=job.checkpoint_step,
         parent=job.parent, origin=_origin(job.origin), folder=folder, steps_per_second=steps_per_second(job),
-        warnings=[event_answer(warning) for warning in job_warnings.distinct(warnings)],
+        warnings=[event_answer(warning) for warning in job_warnings.of_job(job, warnings)],
         unreachable_since=utc_or_none(job.unreachable_since), checkpoint_progress=_progress(job),
         rank_loss=rank_loss, node_loss=node_loss, cost_stop=_cost_stop(forecast), next_step=advise_after_failure(job),
         estimated_end_at=utc_or_none(estimate_stop_time(job, forecast, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),
@@ -119,6 +119,7 @@ def incident_answer(incident: Incident, warnings: Sequence[Event]) -> answers.In
         "phases_ms": incident.phases_ms, "recovery_seconds": incident.recovery_seconds, "recovered_at": utc_or_none(incident.recovered_at),
         "advice": recovery_advice(incident), "verification": incident.verification.value if incident.verification else None,
         "verification_detail": incident.verification_detail, "verification_steps": incident.verification_steps,
+        "at_least": incident.at_least,
     }  # fmt: skip
 
 

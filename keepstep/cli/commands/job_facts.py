@@ -25,7 +25,7 @@ def job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str
         ("job", f"{job['name']} ({job['id']})"),
         ("state", job["state"]),
         ("reason", ": ".join(filter(None, (job["reason"], show.format_message(job))))),
-        *(("warning", show.format_event(warning)) for warning in job["warnings"]),
+        *(("warning", text) for text in show.format_warnings(job["warnings"])),
         *_progress(job, ranks),
         *_times(job),
         ("nodes", _nodes(job, ranks)),

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from keepstep.cli.layout import GAP, INDENT, Table, fitting, longest_word, wrapped
 from keepstep.cli.terminal import RESET, own, visible
-from keepstep.reasons import CONTROL, mark_source
+from keepstep.reasons import CONTROL, RECURRING, mark_source
 from keepstep.units import format_duration
 
 if TYPE_CHECKING:
@@ -183,8 +183,8 @@ def size(count: int) -> str:
 
 def closing_remarks(job: Job) -> None:
     """Print the warnings of an ended job to stderr, and then what to do next."""
-    for warning in job["warnings"]:
-        remark(f"warning: {format_event(warning)}")
+    for text in format_warnings(job["warnings"]):
+        remark(f"warning: {text}")
     if job.get("next_step"):  # an older server gives none
         remark(f"next step: {job['next_step']}")
 
@@ -201,6 +201,18 @@ def upload(summary: dict[str, Any]) -> None:
 
 def format_event(event: Mapping[str, Any]) -> str:
     return f"{event['reason']}: {mark_source(event['message'], event['source'])}"
+
+
+def format_warnings(warnings: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return one text per warning. Of those that recur, return only the newest, with its time."""
+    texts = {}
+    for warning in warnings:
+        reason, text = warning["reason"], format_event(warning)
+        if reason in RECURRING:
+            texts[reason] = f"{text} ({when(warning['at'])}{', and earlier' * (reason in texts)})"
+        else:
+            texts[text] = text
+    return [*texts.values()]
 
 
 def format_message(job: Mapping[str, Any]) -> str:

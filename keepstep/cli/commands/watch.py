@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from keepstep.client.answers import Incident
 
 LINE_TIME = re.compile(r"^\d\S+Z", re.MULTILINE)
+FEW_INCIDENTS = 10  # more get a summary
 
 
 def logs(
@@ -109,8 +111,8 @@ def incidents(job: JobRef, stacks: Stacks = False, as_json: AsJson = False, stat
     shown = show.listing(
         ["AT", "CAUSE", "CLASS", "RANK", "ACTION", "LOST", "FROM", "TOOK", "RESUME", "MESSAGE"],
         [
-            [show.when(i["at"]), i["cause"], i["class"], i["blamed_rank"], i["action"], "unknown" if i["warnings"] else i["lost_steps"],
-             _name_source(i), format_duration(i["recovery_seconds"]), i.get("verification"), mark_source(i["message"])]
+            [show.when(i["at"]), i["cause"], i["class"], i["blamed_rank"], i["action"], _lost_steps([i]),
+             _name_source(i), _lost_time([i]), i.get("verification"), mark_source(i["message"])]
             for i in items
         ],
         ("RANK", "LOST", "TOOK", "RESUME", "ACTION", "FROM", "MESSAGE", "CLASS"),
@@ -124,8 +126,10 @@ def incidents(job: JobRef, stacks: Stacks = False, as_json: AsJson = False, stat
         show.line(_describe_verification(incident))
     for incident in [i for i in items if i.get("advice")][-1:]:  # an older server gives none
         show.line(f"After the failure in generation {incident['generation']}: {incident['advice']}")
-    for text in dict.fromkeys(show.format_event(warning) for i in items for warning in i["warnings"]):
+    for text in show.format_warnings([warning for i in items for warning in i["warnings"]]):
         show.line(text)
+    if len(items) > FEW_INCIDENTS:
+        _summarize(items)
     for incident in items if stacks else []:
         for rank, text in incident["stacks"].items():
             print(f"\ngeneration {incident['generation']}, rank {rank}:\n{text}")
@@ -168,7 +172,47 @@ def _describe_verification(incident: Incident) -> str:
     steps = incident["verification_steps"]
     cost = f", {steps} step{'' if steps == 1 else 's'} repeated on purpose" if steps else ""
     result = f"Resume after generation {incident['generation']}: {incident['verification']}{cost}"
-    return f"{result}. {mark_source(incident['verification_detail'])}"
+    detail = incident["verification_detail"]
+    is_in_warning = any(warning["message"].startswith(detail) for warning in incident["warnings"])
+    return f"{result}." if is_in_warning else f"{result}. {mark_source(detail)}"
+
+
+def _summarize(items: Sequence[Incident]) -> None:
+    """Print the incidents by cause, and whether all have ended well."""
+    causes = Counter(i["cause"] for i in items).most_common()
+    groups = {cause: [i for i in items if i["cause"] == cause] for cause, _ in causes} | {"all": [*items]}
+    print()
+    show.table(
+        ["CAUSE", "COUNT", "LOST", "TOOK", "MOST ON"],
+        [[cause, len(each), _lost_steps(each), _lost_time(each), _most_blamed(each)] for cause, each in groups.items()],
+    )
+    unrecovered, doubted = sum(i["recovered_at"] is None for i in items), sum(bool(i["warnings"]) for i in items)
+    if unrecovered or doubted:
+        show.line(f"Not recovered: {unrecovered}. Resumes that may be wrong: {doubted}. `keepstep get JOB` says what to do.")
+    else:
+        show.line("The job has recovered from all of them, and no resume has a warning.")
+
+
+def _most_blamed(items: Sequence[Incident]) -> str:
+    return "".join(f"{name} ({count})" for name, count in Counter(filter(None, (i["blamed_node_name"] for i in items))).most_common(1))
+
+
+def _lost_steps(items: Sequence[Incident]) -> str | None:
+    known = [i["lost_steps"] for i in items if i["lost_steps"] is not None and not i["warnings"]]
+    if not known:
+        return "unknown" if any(i["warnings"] for i in items) else None
+    return f"{_bound(items, len(known))}{sum(known)}"
+
+
+def _lost_time(items: Sequence[Incident]) -> str | None:
+    """Incidents of one outage end together, so only the longest counts."""
+    known = sorted((i["recovery_seconds"], i["recovered_at"]) for i in items if i["recovery_seconds"] is not None)
+    outages = {end: seconds for seconds, end in known}
+    return f"{_bound(items, len(known))}{format_duration(sum(outages.values()))}" if known else None
+
+
+def _bound(items: Sequence[Incident], known: int) -> str:
+    return "at least " if known < len(items) or any(i.get("at_least") for i in items) else ""  # an older server has no such field
 
 
 def _name_source(incident: Incident) -> str:

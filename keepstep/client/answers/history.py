@@ -46,6 +46,9 @@ class Incident(_Blame):
     """The step from which training resumed."""
     lost_steps: int | None
     """Finished steps that were repeated or never saved, apart from `verification_steps`. With `warnings`, more may be lost."""
+    at_least: bool
+    """No agent saw the ranks end. `lost_steps` and `recovery_seconds` then rest on the metric history and the last reports, and may be
+    too low."""
     verification: Literal["exact", "close", "differs", "unverified"] | None
     """How a sample of the state after a repeated step compares with the step's first run. `close`: equal within rounding. null until
     the job has resumed and the comparison has ended, which may be after `recovered_at`."""

@@ -10,9 +10,10 @@ from sqlalchemy import ColumnElement, Engine, Select, Table, exists, false, func
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.engine import reading
 from orchestrator.adapters.db.tables import EVENTS, JOBS, NODE_EVENTS
-from orchestrator.core.feed import NOTABLE, FeedItem, Summary, Tone, Topic, reasons
+from orchestrator.core.feed import ENDED_BY, NOTABLE, TROUBLE, FeedItem, Summary, Tone, Topic, rank_overview, reasons
 from orchestrator.core.states import JobState
 
+MAX_GROUPS = 500
 _OF_JOBS = tuple(topic for topic in Topic if topic is not Topic.NODES)
 _NODE_TROUBLE = [reason for reason in reasons(Topic.NODES) if NOTABLE[reason].tone is not Tone.GOOD]
 
@@ -35,11 +36,21 @@ class SqlFeed:
         events = _newest(of_jobs, EVENTS, limit + 1, last).subquery()  # join afterwards, so that an index provides the order
         with reading(self._engine) as connection:
             named = connection.execute(select(events, JOBS.c.name, JOBS.c.state).join(JOBS, JOBS.c.id == events.c.job_id))
-            items = [FeedItem(e.id, e.at, e.reason, e.message, e.name, e.job_id, JobState(e.state), source=e.source) for e in named]
+            items = [_of_job(e) for e in named]
             found = connection.execute(_newest(of_nodes, NODE_EVENTS, limit + 1, last))
-            items += [FeedItem(e.id, e.at, e.reason, e.message, e.node, actor=e.actor) for e in found]
+            items += [_of_node(e) for e in found]
         items.sort(key=_key, reverse=True)
         return items[:limit], cursors.encode("events of the feed", _key(items[limit - 1])) if len(items) > limit else None
+
+    def overview(self, since: float) -> list[FeedItem]:
+        """Return the trouble after the Unix time ``since``, with each repeated event once."""
+        wanted = EVENTS.c.reason.in_([*TROUBLE, *map(str, ENDED_BY.values())]), EVENTS.c.at > since, *self._events
+        of_jobs = _grouped(EVENTS, wanted, EVENTS.c.job_id).add_columns(JOBS.c.name, JOBS.c.state).join(JOBS, JOBS.c.id == EVENTS.c.job_id)
+        of_nodes = _grouped(NODE_EVENTS, (NODE_EVENTS.c.reason.in_(_NODE_TROUBLE), NODE_EVENTS.c.at > since))
+        with reading(self._engine) as connection:
+            items = [_of_job(e, e.repeats) for e in connection.execute(of_jobs)]
+            items += [_of_node(e, e.repeats) for e in connection.execute(of_nodes)]
+        return rank_overview(items)
 
     def summary(self, since: float) -> Summary:
         """Count what happened after the Unix time ``since``."""
@@ -50,6 +61,22 @@ class SqlFeed:
             queries = (ended, events.group_by(EVENTS.c.reason))
             counts = [{str(key): int(count) for key, count in connection.execute(query)} for query in queries]
             return Summary(counts[0], counts[1], connection.execute(nodes).scalar_one())
+
+
+def _of_job(e: Any, count: int = 1) -> FeedItem:
+    return FeedItem(e.id, e.at, e.reason, e.message, e.name, e.job_id, JobState(e.state), source=e.source, count=count)
+
+
+def _of_node(e: Any, count: int = 1) -> FeedItem:
+    return FeedItem(e.id, e.at, e.reason, e.message, e.node, actor=e.actor, count=count)
+
+
+def _grouped(table: Table, wanted: Sequence[ColumnElement[bool]], *keys: ColumnElement[Any]) -> Select[Any]:
+    """Return the newest event for each reason and ``keys``, with the number of its ``repeats``."""
+    newest = func.max(table.c.id).label("newest")
+    groups = select(newest, func.count().label("repeats")).where(*wanted).group_by(table.c.reason, *keys)
+    kept = groups.order_by(newest.desc()).limit(MAX_GROUPS).subquery()
+    return select(table, kept.c.repeats).join_from(table, kept, kept.c.newest == table.c.id)
 
 
 def _key(item: FeedItem) -> tuple[float, int, int]:

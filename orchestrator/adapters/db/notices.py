@@ -21,6 +21,7 @@ from orchestrator.adapters.db.rows import clean, fields, row
 from orchestrator.adapters.db.statements import insert_new
 from orchestrator.adapters.db.tables import ATTEMPTS, DELIVERIES, INCIDENTS, JOBS, NOTICES, PROJECTS, TARGETS
 from orchestrator.core.access import ALL_PROJECTS, Permission
+from orchestrator.core.digests import Digest
 from orchestrator.core.notices import AFFECTED_S, Notice
 from orchestrator.core.projects import DEFAULT_PROJECT
 from orchestrator.core.targets import MAX_TARGETS, SETTING, Result, Target
@@ -115,22 +116,33 @@ class SqlOutbox:
                 connection.execute(insert(DELIVERIES), rows)
             connection.execute(delete(NOTICES).where(NOTICES.c.id.in_([notice.id for notice in notices])))
 
-    def oldest(self, target: Target) -> Notice | None:
-        query = select(DELIVERIES).where(DELIVERIES.c.target_id == target.id).order_by(DELIVERIES.c.id).limit(1)
+    def pending(self, target: Target) -> list[Notice]:
+        """Return the notices that wait for a target, oldest first."""
+        query = select(DELIVERIES).where(DELIVERIES.c.target_id == target.id).order_by(DELIVERIES.c.id)
         with reading(self._engine) as connection:
-            found = connection.execute(query).first()
-        return None if found is None else _NOTICE.validate_python(named(DELIVERIES, found))
+            return [_NOTICE.validate_python(named(DELIVERIES, columns)) for columns in connection.execute(query)]
 
-    def save_result(self, target: Target, notice: Notice, result: Result, fence: int | None) -> None:
-        """Update the target's health, and remove the notice unless it must be sent again. ``fence``: None for a test notice."""
+    def discard(self, target: Target, notices: Sequence[Notice], fence: int) -> None:
+        if notices:
+            with writing(self._engine) as connection:
+                guard(connection, fence)
+                _remove(connection, target, notices)
+
+    def save_result(self, target: Target, digest: Digest, result: Result, fence: int | None) -> None:
+        """Update the target's health, and remove the notices unless they must be sent again. ``fence``: None for a test notice."""
         with writing(self._engine) as connection:
             if fence is not None:
                 guard(connection, fence)
             for known in _targets(connection, _TARGETS.where(TARGETS.c.id == target.id).with_for_update()):
-                changed = replace(known, health=result.added_to(known.health))
+                changed = replace(known, health=result.added_to(known.health, digest.keys))
                 connection.execute(update(TARGETS).where(TARGETS.c.id == target.id), row(TARGETS, changed, ("health",)))
             if result.is_final or not result.error:
-                connection.execute(delete(DELIVERIES).where(DELIVERIES.c.target_id == target.id, DELIVERIES.c.id == notice.id))
+                _remove(connection, target, digest.parts)
+
+
+def _remove(connection: Connection, target: Target, notices: Sequence[Notice]) -> None:
+    for notice in notices:
+        connection.execute(delete(DELIVERIES).where(DELIVERIES.c.target_id == target.id, DELIVERIES.c.id == notice.id))
 
 
 def _targets(connection: Connection, query: Any) -> list[Target]:

@@ -122,6 +122,7 @@ JOBS = Table(
     Column("message_source", Text, nullable=False, server_default="control"),
     _added_json("protection", "{}"),
     _number("paused_attempt", null=True),
+    Column("backlog", Text, nullable=False, server_default="{}", info={"json": True}),
     Index(None, "kind", "state"),
     Index(None, "member_of", "state", "created_at", "id", "name"),  # lists leave members out
     Index(None, "member_of", "ended_at", "id"),
@@ -263,6 +264,7 @@ INCIDENTS = Table(
     Column("verification", Text, nullable=True, server_default="unverified"),  # servers of 0.2 write none of these three
     Column("verification_detail", Text, nullable=False, server_default="An earlier release of KeepStep recorded this incident"),
     Column("verification_steps", BigInteger, nullable=False, server_default=text("0")),
+    Column("at_least", Boolean, nullable=False, server_default=false()),
     UniqueConstraint("job_id", "attempt", "generation", "number"),
     sqlite_autoincrement=True,
 )
@@ -359,6 +361,7 @@ NOTICES = Table(
     _text("job_id", null=True),
     _text("project", null=True),
     Column("affected", Text, nullable=False, server_default="[]", info={"json": True}),
+    _text("episode", null=True),
     sqlite_autoincrement=True,
 )
 
@@ -386,7 +389,7 @@ DELIVERIES = Table(
     Column("id", BigInteger, primary_key=True),
     _instant("at"),
     *map(_text, ("event", "text")),
-    *(_text(name, null=True) for name in ("node", "job_id", "project")),
+    *(_text(name, null=True) for name in ("node", "job_id", "project", "episode")),
 )
 
 # Shares of deleted jobs in the counters of /metrics, which must not fall. These rows do not identify jobs.

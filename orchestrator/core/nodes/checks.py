@@ -44,8 +44,16 @@ def request(change: NodeChange, report: HealthReport | None, new_strikes: Sequen
         change.set(pending_check=PendingCheck(CheckLevel.QUICK, now, network=gpus, jobs_wait=gpus))
     elif not busy and _suspect_is_due(record, now):
         change.set(pending_check=PendingCheck(CheckLevel.LOAD, now, network=True, jobs_wait=True))
-    elif not busy and (last is None or last.node_id != record.seen.id or now - last.at >= (_retry_s(record) or FRESH_S)):
-        change.set(pending_check=PendingCheck(CheckLevel.QUICK, now, jobs_wait=gpus, routine=True))
+    elif _routine_is_due(record, busy, now):
+        change.set(pending_check=PendingCheck(CheckLevel.QUICK, now, jobs_wait=gpus and not busy, routine=True))
+
+
+def _routine_is_due(record: NodeRecord, busy: bool, now: float) -> bool:
+    """A busy node only repeats a check that had no result. Otherwise that warning would stay until its job ends."""
+    if busy and not any(condition.type == ServerCondition.CHECK_INCOMPLETE for condition in record.found):
+        return False
+    last = record.last_check
+    return last is None or last.node_id != record.seen.id or now - last.at >= (_retry_s(record) or FRESH_S)
 
 
 def _suspect_is_due(record: NodeRecord, now: float) -> bool:

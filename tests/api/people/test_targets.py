@@ -22,6 +22,8 @@ from keepstep import Client
 from keepstep.client import ApiError
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.decision import JobDecision
+from orchestrator.core.nodes.plan import NodePlan
+from orchestrator.core.nodes.records import NodeEvent
 from orchestrator.core.states import JobState
 from orchestrator.notices import targets
 from orchestrator.notices.courier import Courier
@@ -89,6 +91,21 @@ def test_a_webhook_is_signed_and_repeated_with_the_same_id(post: Post) -> None:
     body, headers = post.receiver.requests[0]
     with pytest.raises(WebhookVerificationError):
         Webhook(secret).verify(body.replace(b"failed", b"worked"), headers)
+
+
+def test_a_switch_that_fails_twice_sends_one_message(post: Post) -> None:
+    Client().add_target("hook", "*", f"http://{post.place}")
+    control, names = post.server.control, [f"gpu-{number}" for number in range(14)]
+    for _ in range(2):
+        for part in (names[:5], names[5:]):
+            losses = [NodeEvent(name, post.clock.now(), "NodeLost", "it left") for name in part]
+            control.store.nodes.save(NodePlan(events=losses), control.leadership.require())
+            post.deliver(10)
+        assert post.deliver(3600)["hook"]["waiting"] == 0
+        post.restart(control.targets._vault)
+    (message,) = post.receiver.received
+    assert [message["node"], *message["others"]] == names
+    assert "NodeLost also for 13 more: gpu-1, " in message["text"]
 
 
 def test_a_silent_target_delays_no_other(post: Post, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,6 +24,7 @@ from workers.contract.messages import GroupPhase
 
 MENDS = {"state": JobState.RECOVERING, "reason": "Recovering"}
 QUEUED = {"state": JobState.PENDING, "reason": "WaitingForNodes"}
+NO_STORAGE = {"reason": "StorageUnavailable"}
 BUSY = {"event": True}
 
 
@@ -52,6 +53,8 @@ def test_an_end_is_reported_once_and_without_the_output(state: JobState, reason:
         pytest.param({0: BUSY, 1: {"step": 6}, 30: {"step": 6}}, [], id="a short evaluation"),
         pytest.param({0: BUSY, 10: {}}, [10], id="a long evaluation"),
         pytest.param({m: BUSY | {"longest_pause": 900.0} for m in (0, 29, 30)}, [30], id="as long as usual"),
+        pytest.param({0: NO_STORAGE, 10: NO_STORAGE, 99: NO_STORAGE}, [10], id="no storage for the last save"),
+        pytest.param({0: NO_STORAGE, 10: NO_STORAGE | {"desired": Desired.SUSPEND}}, [10], id="no storage for a suspend"),
         pytest.param({0: QUEUED, 99: QUEUED}, [], id="in the queue"),
         pytest.param({0: MENDS, 10: MENDS | {"desired": Desired.SUSPEND}}, [], id="suspended"),
         pytest.param({0: MENDS, 10: MENDS | {"reason": "TakenDown"}}, [], id="taken down"),

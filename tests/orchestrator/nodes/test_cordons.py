@@ -63,6 +63,19 @@ def test_a_healed_node_returns_only_through_a_check_under_load() -> None:
     assert (fleet.advice.status, fleet.reasons[-1]) == ("healthy", "NodeUncordoned")
 
 
+def test_a_busy_node_repeats_a_check_that_had_no_result() -> None:
+    fleet = Fleet(gpus=1)
+    fleet.busy = {"n0"}
+    for _ in range(2):
+        fleet.ask(verbs.check, True)
+        fleet.checked(UNKNOWN)
+    assert fleet.advice.status == "warning"
+    fleet.look(2 * RETRY_S)
+    assert not jobs_wait(fleet.n0, fleet.now)
+    fleet.checked(PASSED)
+    assert fleet.advice.status == "healthy"
+
+
 def test_a_check_does_not_overrule_the_monitor() -> None:
     fleet = Fleet()
     fleet.report(fault())

@@ -12,6 +12,7 @@ from orchestrator.adapters.db.engine import writing
 from orchestrator.adapters.db.notices import add_notices
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.decision import JobDecision
+from orchestrator.core.digests import Digest
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import DAY, NodeEvent
 from orchestrator.core.notices import Notice
@@ -34,9 +35,9 @@ def received(store: SqlStore) -> dict[str, list[str]]:
     store.outbox.distribute(FENCE)
     found: dict[str, list[str]] = {}
     for target in store.outbox.targets():
-        while notice := store.outbox.oldest(target):
+        for notice in store.outbox.pending(target):
             found.setdefault(target.name, []).append(notice.node or notice.event)
-            store.outbox.save_result(target, notice, Result(T0), FENCE)
+            store.outbox.save_result(target, Digest(notice, (notice,)), Result(T0), FENCE)
     return found
 
 

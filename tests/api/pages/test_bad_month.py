@@ -1,0 +1,49 @@
+"""After hundreds of faults, the news is still on the first screen."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+import pytest
+
+from keepstep.protocol.verification import Verification
+from orchestrator.core.actions import JobStep
+from orchestrator.core.model import Event
+from orchestrator.core.nodes.plan import NodePlan
+from orchestrator.core.nodes.records import NodeEvent
+from orchestrator.core.states import JobState
+from tests.api.cli.calls import keepstep
+from tests.api.conftest import Running
+from tests.orchestrator.store.values import incident
+from workers.contract.messages import FollowUp
+
+RARE = {7: "Diverged", 50: "SavingOverdue", 51: "SavingResumed"} | dict.fromkeys(range(100, 130), "Slowdown")
+
+
+@pytest.mark.slow
+def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
+    control, fence = server.control, server.control.leadership.require()
+    job = replace(control.store.job(server.submit()["id"]), state=JobState.RUNNING, reason="Training")
+    events, incidents, losses = [], [], []
+    for n in range(400):
+        at = control.clock.now() - (400 - n) * 6000
+        reasons = filter(None, ["Failure", "Recovered", RARE.get(n), *["CheckpointCommitted"] * 50])
+        events += [Event(job.id, at + later, reason, f"number {n}") for later, reason in enumerate(reasons)]
+        figures = {"lost_steps": 1, "recovery_seconds": 3.0, "recovered_at": at + 3, "at_least": n == 4}
+        incidents.append(incident(job, n, at=at, cause="signal" if n % 4 else "node_lost", action=FollowUp.RESTART, **figures))
+        losses += [NodeEvent(f"n{n}", at, "NodeLost", "gone")] * (n % 4 == 0)
+    incidents[-1] = replace(incidents[-1], verification=Verification.DIFFERS, verification_detail="`model` differs")
+    events.append(Event(job.id, at, "ResumeDiffers", "`model` differs. Check it"))
+    control.store.save_step(JobStep(job, None, tuple(events), incidents=tuple(incidents)), fence)
+    control.store.nodes.save(NodePlan(events=losses), fence)
+
+    rows = re.findall(r'<tr id="overview-.*?</td>\s*<td>(.*?)</td>', server.http.get("/feed").text, re.DOTALL)
+    assert [" ".join(re.sub("<[^>]*>", "", row).split()) for row in rows] == [
+        "Diverged", "Warning", "Slowdown 30 times", "Node lost 100 times", "Saving overdue over", "Interrupted 400 times over",
+    ]  # fmt: skip
+    facts = keepstep("get", job.id).stdout
+    assert (facts.count("Slowdown"), "Slowdown: number 129" in facts, "SavingOverdue: This is over" in facts) == (1, True, True)
+    end = "\n".join(keepstep("incidents", job.id).stdout.splitlines()[-10:])
+    assert re.search(r"node_lost +100 +at least 100 +at least 5 min", end)
+    assert (end.count("`model` differs"), "Resumes that may be wrong: 1." in end) == (1, True)

@@ -1,0 +1,62 @@
+"""One outage sends one message."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from orchestrator.core.actions import JobStep
+from orchestrator.core.digests import plan_digests
+from orchestrator.core.model import Backlog, Event, Lag, Tier
+from orchestrator.core.nodes.records import NodeEvent
+from orchestrator.core.notices import Notice, about_job, about_nodes
+from orchestrator.core.targets import Health, Result
+from tests.orchestrator.decisions import running
+
+
+def node(at: int, number: int = 0, event: str = "NodeLost") -> Notice:
+    return about_nodes([NodeEvent(f"n{number}", at, event, "")])[0]
+
+
+def job(at: int, event: str, number: int = 0, overdue_since: float | None = None) -> Notice:
+    backlog = Backlog({Tier.CHECKPOINTS: Lag(is_overdue=overdue_since is not None)}, overdue_since=overdue_since)
+    return about_job(JobStep(running(id=f"job-{number}", backlog=backlog), None, (Event("", at, event, ""),)))[0]
+
+
+@pytest.mark.parametrize(
+    ("notices", "messages"),
+    [
+        pytest.param([node(n, n) for n in range(14)], [(50, "NodeLost", 14)], id="a switch"),
+        pytest.param([node(at) for at in range(0, 9000, 100)], [(30, "NodeLost", 1)], id="a node flaps"),
+        pytest.param([node(0), node(100, 1), node(900, 2)], [(30, "NodeLost", 1), (1830, "NodeLost", 2)], id="latecomers"),
+        pytest.param([node(20 * n, n) for n in range(20)], [(300, "NodeLost", 16), (2100, "NodeLost", 4)], id="no endless wait"),
+        pytest.param(
+            [job(at + 4 * n, event, n, 1) for at, event in ((0, "SavingOverdue"), (900, "LongPause")) for n in range(50)],
+            [(230, "SavingOverdue", 50)],
+            id="storage",
+        ),
+        pytest.param(
+            [job(0, "SavingOverdue", 0, 1), job(900, "LongPause")], [(30, "SavingOverdue", 1), (1830, "LongPause", 1)], id="another outage"
+        ),
+        pytest.param([job(at, "Diverged") for at in (0, 0, 500, 22000)], [(0, "Diverged", 1), (22000, "Diverged", 1)], id="alarms repeat"),
+        pytest.param([job(0, "ReplicasDiffer", n) for n in (0, 1)], [(0, "ReplicasDiffer", 1)] * 2, id="no job silences another"),
+        pytest.param([job(0, "Slowdown"), Notice(0, "JobFailed", "")], [(0, "JobFailed", 1), (30, "Slowdown", 1)], id="ends never wait"),
+        pytest.param(
+            [node(0, 0, "NodeCordoned"), node(0, 1, "NodeCordoned"), node(0, 0, "NodeUncordoned"), node(0, 0, "NodeCordoned")],
+            [(0, "NodeCordoned", 2), (0, "NodeUncordoned", 1), (0, "NodeCordoned", 1)],
+            id="cordons keep their order",
+        ),
+    ],
+)
+def test_messages(notices: list[Notice], messages: list[tuple[int, str, int]]) -> None:
+    left, health, sent = {n: replace(notice, id=n) for n, notice in enumerate(notices)}, Health(), []
+    for now in range(0, 23000, 10):
+        digests, done = plan_digests([notice for notice in left.values() if notice.at <= now], health.heard, now)
+        for digest in digests:
+            sent.append((now, digest.notice.event, 1 + len(digest.notice.others)))
+            health = Result(now).added_to(health, digest.keys)
+            done += digest.parts
+        for notice in done:
+            del left[notice.id]
+    assert (sent, left) == (messages, {})

@@ -1,0 +1,90 @@
+"""When saving counts as overdue."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.protocol.report import StepTimes
+from orchestrator.core.actions import JobStep
+from orchestrator.core.job_warnings import of_job
+from orchestrator.core.notices import about_job
+from orchestrator.core.report_validation import EVENT_REASONS
+from tests.orchestrator.decisions import look, running
+from tests.orchestrator.make import NOW, attempt, seen, spec
+from workers.contract.messages import RankReport, RankState, SafeSteps, SaveProgress
+from workers.contract.protection import ProtectionState
+
+StepOf = Callable[[int], int]
+
+
+def train(
+    memory: StepOf = int,
+    peers: StepOf = int,
+    stored: StepOf = lambda step: step // 100 * 100,
+    written: StepOf = lambda step: 0,
+    steps: Iterable[int] = range(20, 1000, 20),
+    step_s: float = 1.0,
+    stall_s: float = 0.01,
+    nodes: int = 2,
+    level: ProtectionLevel = ProtectionLevel.SNAPSHOTS,
+    **checkpoint: Any,
+) -> list[JobStep]:
+    """Return the decisions with events. Reports are an hour apart, which must not matter."""
+    decided, found = JobStep(running(spec=spec(checkpoint=checkpoint)), attempt()), []
+    for version, step in enumerate(steps, 1):
+        facts = {"safe": SafeSteps(step, memory(step), peers(step)), "recent_times": StepTimes(9, 9.0, checkpoint=stall_s)}
+        ranks = tuple(RankReport(n, n, f"n{n}", 0, 0, 1, RankState.RUNNING, step_seconds=step_s, **facts) for n in range(nodes))
+        view = seen(
+            version=version, ranks=ranks, step=step, checkpoint_step=stored(step), saving=SaveProgress(1, written(step), 10**6),
+            protection=ProtectionState(report=ProtectionReport(level, "", "")),
+        )  # fmt: skip
+        decided = look(decided.job, decided.attempt, view, now=NOW + 3600 * version)
+        found += [decided] * len(decided.events)
+    return found
+
+
+def stops(first: int, last: int = 10**6) -> StepOf:
+    return lambda step: first if first <= step < last else step
+
+
+@pytest.mark.parametrize(
+    ("facts", "event_steps"),
+    [
+        pytest.param({}, [], id="healthy"),
+        pytest.param({"stored": stops(100, 700)}, [320, 700], id="checkpoints"),
+        pytest.param({"stored": stops(0)}, [240], id="never a checkpoint"),
+        pytest.param({"memory": stops(100, 700)}, [420, 700], id="snapshots"),
+        pytest.param({"peers": stops(100, 700)}, [420, 700], id="parity"),
+        pytest.param({"stored": stops(100, 600), "memory": stops(100, 700)}, [320, 700], id="one episode"),
+        pytest.param({"stored": lambda step: step // 400 * 400}, [240, 400, 620, 800], id="two episodes"),
+        pytest.param({"stored": lambda step: 15 if step < 500 else 5}, [240], id="a rollback saves nothing"),
+        pytest.param({"peers": stops(0), "nodes": 1}, [], id="one node"),
+        pytest.param({"stored": stops(100), "step_s": 0.01}, [], id="only seconds are at risk"),
+        pytest.param({"stored": stops(100), "written": int}, [], id="a slow write"),
+        pytest.param({"stored": stops(100), "written": lambda step: step % 60}, [320], id="writes that fail halfway"),
+        pytest.param({"stored": stops(100), "every_steps": None}, [], id="no checkpoints wanted"),
+        pytest.param({"stored": stops(100), "every_steps": None, "every_seconds": 300}, [720], id="by time"),
+        pytest.param({"stored": stops(0), "every_steps": "auto"}, [100], id="the first of auto"),
+        pytest.param({"memory": stops(100), "stall_s": 9.0}, [], id="auto with slow snapshots"),
+        pytest.param({"memory": stops(100), "snapshot_every_steps": 900}, [], id="rare snapshots"),
+        pytest.param({"steps": [20, *[40] * 30, 60]}, [], id="a long evaluation"),
+        pytest.param({"steps": [20, 90_000], "memory": stops(0)}, [], id="the server was down"),
+        pytest.param({"stored": stops(0), "level": ProtectionLevel.OWN_CHECKPOINTS}, [], id="a stage without snapshots"),
+    ],
+)
+def test_episodes(facts: dict[str, Any], event_steps: list[int]) -> None:
+    found = [(each.job.step, each.events[0].reason) for each in train(**facts)]
+    assert found == list(zip(event_steps, ["SavingOverdue", "SavingResumed"] * 2, strict=False))
+
+
+def test_the_owner_learns_the_risk_and_the_end() -> None:
+    begun, ended = train(stored=stops(100, 700))
+    (notice,) = about_job(begun)
+    assert "its checkpoints are overdue. If the nodes lose their memory, it repeats 220 steps" in notice.text
+    assert [of_job(each.job, begun.events)[0].message.startswith("This is over") for each in (begun, ended)] == [False, True]
+    assert about_job(ended) == []
+    assert not {"SavingOverdue", "SavingResumed"} & EVENT_REASONS  # a job cannot forge them

@@ -1,0 +1,91 @@
+"""With real ranks: an incident agrees with the script's own log, and the server notices that checkpoints have stopped."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from orchestrator.core import overdue
+from orchestrator.core.actions import JobStep
+from orchestrator.core.model import GroupView, Presence
+from orchestrator.core.notices import about_job
+from tests.orchestrator import make
+from tests.orchestrator.decisions import look, running
+from tests.workers.local_agents import led_spec
+from workers.metrics.history import History
+
+pytestmark = pytest.mark.slow
+WAIT_S = 90.0
+Allow = Callable[[str], int]
+SCRIPT = """
+import time
+import numpy as np
+import keepstep
+run = keepstep.start()
+state = run.restore(state=np.zeros(9)).state
+while True:
+    time.sleep(0.02)
+    if run.steps < int(open("until").read() or 0):
+        print(run.steps + 1, time.time(), file=open("log", "a"), flush=True)
+        run.step(state=state, loss=1.0)
+"""
+
+
+@pytest.fixture
+def allow(tmp_path: Path) -> Allow:
+    """Return a function that sets the step at which the ranks wait."""
+    (tmp_path / "work").mkdir()
+    (path := tmp_path / "work" / "until").write_text("23")
+    return path.write_text
+
+
+def test_ranks_train_unseen_and_are_lost_with_their_agent(tmp_path: Path, allow: Allow, monkeypatch: pytest.MonkeyPatch) -> None:
+    from tests.workers.local_group import coordinated
+
+    async def story() -> None:
+        spec = led_spec(tmp_path, 1, every_steps=1000, snapshot_every_steps=20)
+        async with coordinated(spec, monkeypatch, SCRIPT) as local:
+            await local.until(lambda: local.coordinator.group.best_step == 23, WAIT_S)
+            local.kill()
+            allow("35")
+            await local.until(lambda: (last := History(spec.storage_url).last_step()) and last.step == 35, WAIT_S)
+            seen_at = time.time()
+            await local.kill_agent(0)
+            allow("0")
+            local.lead()
+            await local.until(lambda: local.coordinator.listing.last_step, WAIT_S)
+            allow("36")
+            await local.until(lambda: local.coordinator.group.best_step == 36 and local.coordinator.group.training, WAIT_S)
+            (incident,) = local.coordinator.group.incidents
+        log = (tmp_path / "work" / "log").read_text().splitlines()
+        assert incident.lost_steps + incident.verification_steps == len(log) - 36 == 15
+        assert float(log[33].split()[1]) < incident.at < seen_at + 0.001
+        assert incident.at_least
+
+    asyncio.run(story())
+
+
+def test_checkpoints_that_stop_send_a_notice(tmp_path: Path, allow: Allow, monkeypatch: pytest.MonkeyPatch) -> None:
+    from tests.workers.local_group import coordinated
+
+    monkeypatch.setattr(overdue, "STORAGE_GRACE_S", 0.0)
+    step = JobStep(running(spec=make.spec(checkpoint={"every_steps": 5})), make.attempt())
+
+    async def story() -> None:
+        async with coordinated(led_spec(tmp_path, 2, every_steps=10**6), monkeypatch, SCRIPT) as local:  # none comes, and nothing fails
+
+            def is_reported() -> bool:
+                nonlocal step
+                report = local.coordinator.shell.report(local.coordinator._observation(), time.time())
+                step = look(step.job, step.attempt, GroupView(Presence.PRESENT, report))
+                return bool(about_job(step))
+
+            allow("100000")
+            await local.until(is_reported, WAIT_S)
+
+    asyncio.run(story())
+    assert "but its checkpoints are overdue" in about_job(step)[0].text
