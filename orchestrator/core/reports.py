@@ -161,7 +161,8 @@ def merged(old: tuple[Failure, ...], new: tuple[Failure, ...], since: float) -> 
 def known_open(old: tuple[Incident, ...], new: tuple[Incident, ...]) -> tuple[Incident, ...]:
     """Merge incidents, where ``new`` replaces ``old``, and return the newest open ones. Every pass reads these with the job's row."""
     known = {i.key: i for i in (*old, *new)}
-    return tuple(i for i in known.values() if i.recovered_at is None)[-KEPT_INCIDENTS:]
+    still_open = tuple(i for i in known.values() if i.recovered_at is None)
+    return still_open[:1] + still_open[1:][1 - KEPT_INCIDENTS :]  # the first of an outage has its lost steps and its length
 
 
 def _count_lost_steps(d: JobDecision, report: GroupReport) -> None:

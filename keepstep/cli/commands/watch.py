@@ -186,9 +186,10 @@ def _summarize(items: Sequence[Incident]) -> None:
         ["CAUSE", "COUNT", "LOST", "TOOK", "MOST ON"],
         [[cause, len(each), _lost_steps(each), _lost_time(each), _most_blamed(each)] for cause, each in groups.items()],
     )
-    unrecovered, doubted = sum(i["recovered_at"] is None for i in items), sum(bool(i["warnings"]) for i in items)
-    if unrecovered or doubted:
-        show.line(f"Not recovered: {unrecovered}. Resumes that may be wrong: {doubted}. `keepstep get JOB` says what to do.")
+    if items[-1]["recovered_at"] is None:
+        show.line("The job has not recovered from the last one. `keepstep get JOB` says why.")
+    elif doubted := sum(bool(i["warnings"]) for i in items):
+        show.line(f"Resumes that may be wrong: {doubted}. Read their warnings above.")
     else:
         show.line("The job has recovered from all of them, and no resume has a warning.")
 
