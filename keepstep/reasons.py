@@ -105,7 +105,7 @@ class EventReason(StrEnum):
     # Changing nodes
     NODES_CHANGING = "NodesChanging"  # a node is drained, granted or taken back, or ranks pause to move
     PREEMPTING = "Preempting"  # other jobs make room for this one
-    NODES_CHANGED = "NodesChanged"  # the job continues on other, fewer or more nodes
+    NODES_CHANGED = "NodesChanged"  # the job continues on other, fewer or more nodes. Or whether leaving a node has helped
     RESIZE_REFUSED = "ResizeRefused"  # the data position cannot be divided again, so the job waits for a node instead of shrinking
 
     # Checkpoints

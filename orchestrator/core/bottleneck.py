@@ -131,6 +131,7 @@ def _data(share: float, spec: JobSpec) -> Bottleneck:
 
 def _communication(share: float) -> Bottleneck:
     advice = "Exchange gradients less often: use larger batches, or accumulate gradients under no_sync()."
+    advice += " If batches differ in length, balance them first: ranks that take turns at being late look the same."
     return _loss(BottleneckKind.COMMUNICATION, "Communication between ranks", share, advice)
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
+
+from orchestrator.core.node_history import NodeHistory
 
 
 class Remedy(StrEnum):
@@ -52,3 +54,4 @@ class Turn:
     stays_until: float | None = None  # it could not make room, and is not asked again before this
     held_since: float | None = None  # while it has a hold, but still runs
     retry_at: float | None = None  # it keeps losing attempts, and stays out of the queue until then
+    node_history: NodeHistory = field(default_factory=NodeHistory)

@@ -21,6 +21,7 @@ from orchestrator.core.scheduling.explanations import making_room
 from orchestrator.core.scheduling.queue import Decided
 from orchestrator.core.scheduling.requests import can_vacate, node_report, unacknowledged
 from orchestrator.core.scheduling.turns import asks_again_at
+from orchestrator.core.trial_moves import find_unwanted
 from workers.contract.messages import Grant, NodeReport, Vacate
 
 MOVE_S = 300.0  # a victim that has neither moved nor shrunk by then saves and waits instead
@@ -39,6 +40,7 @@ def grant_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, no
         step = _with_claim(_with_nodes(before, decided, now), decided, now)
         assert step.attempt is not None
         grant = _grant(step.attempt, report, nodes, world.sick)
+        grant = replace(grant, unwanted=find_unwanted(step.job, step.attempt, now))
         if job_id in evictions:
             grant = _evicted(grant, step.attempt, *evictions[job_id], now)
         if (held := hold(step.job, world.sets, world.rules.projects, now)) and can_vacate(before.job, world):
@@ -46,7 +48,7 @@ def grant_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, no
             grant = replace(grant, vacate=None if now < asks_again_at(step.job.turn) else Vacate(held.why, whole=True, urgent=True))
         if can_vacate(before.job, world) and (late := _before_deadline(step.job, step.attempt, report, nodes, now)) is not None:
             grant = replace(grant, vacate=late)
-        if grant != Grant(draining=report.draining, sick=report.sick, vacate=report.vacate):
+        if grant != Grant(draining=report.draining, sick=report.sick, vacate=report.vacate, unwanted=report.unwanted):
             step = replace(step, actions=(*step.actions, GrantNodes(group_spec(step.job, step.attempt, roots), grant)))
         granted[job_id] = step
     return granted

@@ -16,6 +16,7 @@ from orchestrator.core.overdue import watch_saving
 from orchestrator.core.pace import Behind
 from orchestrator.core.scheduling.turns import next_turn
 from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.trial_moves import watch_nodes
 from orchestrator.core.verification import pause_if_differs, record_incidents
 from workers.contract.messages import TERM_NUMBERS, Failure, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, Outcome
 from workers.policy.budget import trim_failures
@@ -75,6 +76,7 @@ def learn(d: JobDecision, report: GroupReport) -> None:
     d.learn(open_incidents=known_open(d.job.open_incidents, report.incidents))
     d.learn(turn=next_turn(d.job, d.attempt, report, d.now))
     _count_lost_steps(d, report)
+    watch_nodes(d, report, has_new_stage=any(event.reason == EventReason.STAGE_STARTED for event in new_events))
     if report.started_at is not None:
         _close(d, report, report.started_at)
     pause_if_differs(d, report)

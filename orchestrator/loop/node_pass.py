@@ -67,7 +67,7 @@ class NodePass:
         incidents = self._store.blaming(self._incidents_seen, now - DAY)
         alarms, bundles = self._store.alarms(), {job.id: job.spec.bundle for job in world.jobs}
         submitters = self._store.submitters({incident.job_id for _, incident in incidents}) if incidents else {}
-        seen = NodeWorld(records, world.nodes, alarms, busy, self._reports, incidents, checked, cleared, bundles, submitters)
+        seen = NodeWorld(records, world.nodes, alarms, busy, self._reports, incidents, checked, cleared, bundles, submitters, world.jobs)
         plan = plan_nodes(seen, now)
         self._save(plan, fence)
         settled = takewhile(lambda found: abs(now - found[1].at) > AMENDED_S, incidents)

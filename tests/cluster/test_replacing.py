@@ -17,6 +17,17 @@ from tests.cluster.moving import assert_replaced, assert_undisturbed, curve, exp
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
+@pytest.mark.parametrize("flaw", ["flaky", pytest.param("slow", marks=pytest.mark.exhaustive)])
+def test_the_only_job_leaves_a_bad_node(server: Server, flaw: str) -> None:
+    job = moving(server, {"nodes": 2}, restart={"max_infrastructure": 1000})  # it crashes for as long as the new node warms up
+    bad = node_of(job, 1)
+    (job.home / "work" / f"{flaw}-1").touch()
+    wait_event(job, "NodesChanged", f"out: {bad['name']}", limit_s=240)
+    assert len(job.messages("NodesChanging", "tries another node")) == 1
+    assert not any(incident["lost_steps"] for incident in job.items("incidents"))
+    finish(job)
+
+
 def test_a_free_node_takes_over_also_under_a_new_coordinator(server: Server) -> None:
     job = moving(server, {"nodes": 2, "processes_per_node": 2})
     lost, recorded = node_of(job, 0)["id"], wait_for("a curve", lambda: curve(job))

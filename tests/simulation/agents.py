@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
 
-from keepstep.protocol.report import ErrorReport, RankPhase, Source
+from keepstep.protocol.report import ErrorReport, RankPhase, Source, StepTimes
 from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import StoredSnapshot
@@ -59,6 +59,8 @@ class SimRank:
     restored: int | None = None  # known from its first step on
     first_step_at: float | None = None
     hung: bool = False
+    step_s: float = 0.5
+    recent_times: StepTimes | None = None
     paused_at: float | None = None
     exit_code: int | None = None
     signal: int | None = None
@@ -339,7 +341,8 @@ class SimAgent:
             phase_at=rank.paused_at or rank.started_at,
             step=rank.step or None,
             step_at=rank.step_at,
-            step_seconds=0.5,
+            step_seconds=rank.step_s,
+            recent_times=rank.recent_times,
             longest_pause=0.5,
             exit_code=rank.exit_code,
             signal=rank.signal,

@@ -118,6 +118,9 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
         raise Violation("best step, generation and attempt only grow")
     if not set(before.failures) <= set(after.failures):  # no run is as long as its window
         raise Violation("budgets survive: a failure was forgotten")
+    move = after.turn.node_history.move
+    if move and not move.is_for_speed and sum(not failure.signature.startswith("signal SIGKILL") for failure in after.failures) < 3:
+        raise Violation(f"a job leaves a node only after repeated crashes: {after.failures}")
     if before.desired is not after.desired:
         raise Violation("only the service writes what is desired")
 

@@ -24,6 +24,7 @@ class SimCluster:
     def __init__(self, clock: SimClock, dice: Dice, nodes: int) -> None:
         self.clock, self.dice, self.storage = clock, dice, Storage()
         self.groups: dict[Key, SimGroup] = {}
+        self.flaws: dict[str | int, str] = {}  # see ``SimGroup``
         self.made: dict[Key, list[SimGroup]] = {}  # including removed groups
         self.down: set[str] = set()  # lost nodes
         self.unplugged: dict[str, float] = {}  # nodes without network that Ray has not lost yet: since when
@@ -138,6 +139,7 @@ class SimCluster:
         if older and not late:
             self.violations.append(f"one live group: {key} was made while {older} existed")
         group = self.groups[key] = SimGroup(spec, fence, self.clock.now(), self.dice, self.storage)
+        group.flaws = self.flaws
         self.made.setdefault(key, []).append(group)
         group.watch, group.violations, group.ranks_outlive_node = self.watch, self.violations, self.cuts_off
         if not late:

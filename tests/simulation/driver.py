@@ -88,6 +88,8 @@ class Run:
 
     def whole(self) -> None:
         """Faults for a while, then calm until everything has ended; raises Violation."""
+        if self.dice.seed % 7 == 6:
+            self.cluster.flaws[self.cluster.node_ids[0]] = "crash" if self.dice.seed % 4 else "slow"
         try:
             for _ in range(ROUNDS):
                 self.clock.at += self.dice.between(0.05, 6)
@@ -286,6 +288,7 @@ class Run:
         self.dice.faults = False
         self.cluster.down, self.cluster.unplugged, self.cluster.draining = set(), {}, set()
         self.cluster.silent_until = 0.0
+        self.cluster.flaws.clear()
         for clock in self.clocks:
             clock.skew = 0.0
         for group in self.cluster.groups.values():

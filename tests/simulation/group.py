@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 
+from keepstep.protocol.report import StepTimes
 from keepstep.protocol.verification import Verification
 from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, SimAgent, SimRank, lacks_old_ranks
 from tests.simulation.checkpoint_tasks import AWAY, SimTasks, Storage
@@ -38,6 +39,7 @@ from workers.policy.parity_groups import covered_members
 
 CHECKPOINT_EVERY = 20
 LATE_S = 6.0
+CRASH_AFTER = 6  # steps of a generation
 
 
 class SimGroup:
@@ -49,6 +51,7 @@ class SimGroup:
         self.elastic, self.sharded = "elastic" in spec.command, "sharded" in spec.command
         self.repeats_as = Verification.DIFFERS if dice.faults and self.rate > 3 else Verification.EXACT
         self.ranks_outlive_node = False
+        self.flaws: dict[str | int, str] = {}  # "slow" or "crash", by node id or by rank
         self.pause = (-1, 0)  # generation, step
         self.holds: Callable[[NodePlace], bool] = lambda place: True  # whether the database has this node for the attempt
         self.violations: list[str] = []
@@ -132,6 +135,8 @@ class SimGroup:
             return
         if any(rank.paused_at for rank in ranks) or any(agent.fetching for agent in self.agents):
             return
+        if self._show_flaws(now):
+            return
         before = min(rank.step for rank in ranks)
         after = min(self.total, before + max(1, int(seconds * self.rate)))
         stop_at = self.group.spec.stop_at or math.inf
@@ -159,6 +164,18 @@ class SimGroup:
                 rank.paused_at = now
             for agent in self.agents:
                 agent.pinned = agent.pinned or after
+
+    def _show_flaws(self, now: float) -> bool:
+        """Return whether a rank has crashed. A slow one shows only in the step times."""
+        flaws = [(rank, self.flaws.get(agent.node_id) or self.flaws.get(rank.rank)) for agent in self.agents for rank in agent.ranks]
+        step_s = 1.5 if any(flaw == "slow" for _, flaw in flaws) else 0.5
+        for rank, flaw in flaws:
+            waits_s = 0.0 if flaw == "slow" else step_s - 0.5
+            rank.step_s, rank.recent_times = step_s, StepTimes(100, 100 * step_s, 0.0, 100 * waits_s) if self.flaws else None
+            if flaw == "crash" and rank.step >= rank.await_step + CRASH_AFTER:
+                rank.end(now, signal=11)
+                return True
+        return False
 
     # coordinator
 

@@ -127,6 +127,7 @@ class Grant:
     sick: dict[int, str] = field(default_factory=dict)  # draining because of this fault
     recalled: frozenset[int] = frozenset()  # only if they are still idle spares
     vacate: Vacate | None = None
+    unwanted: int | None = None  # only if a spare takes its place, and that loses no work
 
 
 @dataclass(frozen=True)
@@ -145,6 +146,7 @@ class NodeReport:
     vacate: Vacate | None = None  # as in the last grant
     refusal: str = ""  # why it keeps running instead
     lineup: frozenset[int] | None = None  # the nodes that train; None from coordinators of 0.2
+    unwanted: int | None = None  # as in the last grant
 
 
 @dataclass(frozen=True)

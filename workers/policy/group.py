@@ -149,6 +149,7 @@ class Roster:
     failed_sizes: frozenset[int] = frozenset()  # numbers of nodes with which the script failed
     vacate: Vacate | None = None
     refusal: str = ""  # why the group does not follow ``vacate``
+    unwanted: int | None = None  # index of a node that seems slow or keeps failing
 
     @property
     def vacates(self) -> bool:

@@ -12,10 +12,11 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason
 from workers.contract.messages import NodePlace, NodeReport
-from workers.policy.group import AGENT_RETURN_S, AgentSeen, Group, Observation, Spare
+from workers.policy.group import AGENT_RETURN_S, AgentSeen, Group, Observation, Roster, Spare
 from workers.policy.lost_nodes import losses
 
 SHUN_S = 600.0  # a node that failed the job is not granted to it again for this long
+SHORT_SHUN_S = 30.0  # or for this long, if the job stands still and no other node comes
 
 Lineup = tuple[NodePlace, ...]
 
@@ -34,6 +35,7 @@ def keep_roster(group: Group, seen: Observation, now: float) -> Group:
         new = tuple(Spare(place, now) for place in seen.grant.nodes if place.index >= roster.next_index)
         next_index = max([roster.next_index, *(spare.place.index + 1 for spare in new)])
         roster = replace(roster, spares=roster.spares + new, next_index=next_index, draining=seen.grant.draining, sick=seen.grant.sick)
+        roster = replace(roster, unwanted=seen.grant.unwanted)
     lost = frozenset(losses(group, seen, now))
     short = any(place.index in lost or place.index in roster.draining for place in group.spec.nodes)
     roster = replace(
@@ -41,12 +43,19 @@ def keep_roster(group: Group, seen: Observation, now: float) -> Group:
         lost=lost,
         short_since=(roster.short_since or now) if short else None,
         retired=tuple(place for place in roster.retired if place.index not in seen.released),
-        shunned={node: until for node, until in roster.shunned.items() if until > now},
+        shunned=_still_shunned(roster, now),
     )
     group = group if roster == group.roster else replace(group, roster=roster)
     agents = {agent.index: agent for agent in seen.others}
     recalled = seen.grant.recalled & _idle(group) if seen.grant else frozenset()
     return _retire_spares(_retire_gone(group, agents, now), agents, recalled, now) if roster.spares or roster.leaving else group
+
+
+def _still_shunned(roster: Roster, now: float) -> dict[str, float]:
+    asks_since = max([roster.short_since or now, *(until - SHUN_S for until in roster.shunned.values())])
+    if roster.lost and not roster.spares and now - asks_since > SHORT_SHUN_S:
+        return {}
+    return {node: until for node, until in roster.shunned.items() if until > now}
 
 
 def _retire_gone(group: Group, agents: Mapping[int, AgentSeen], now: float) -> Group:
@@ -68,7 +77,7 @@ def _retire_spares(group: Group, agents: Mapping[int, AgentSeen], recalled: froz
             group = shun(group, place, now).say(now, EventReason.NODES_CHANGING, text)
         elif place.index in recalled:
             group = group.say(now, EventReason.NODES_CHANGING, f"spare node {place.label} was cordoned, or another job needs it")
-        if problem is not None or place.index in group.roster.draining | recalled or _lacking(group) + group.spec.resources.spare_nodes < 0:
+        if problem is not None or place.index in group.roster.draining | recalled or _lacking(group) + _wanted_spares(group) < 0:
             spares = tuple(other for other in group.roster.spares if other is not spare)
             group = group.with_roster(spares=spares, retired=(*group.roster.retired, place))
     return group
@@ -111,11 +120,12 @@ def node_report(group: Group) -> NodeReport:
         sick=roster.sick,
         idle=_idle(group),
         missing=0 if ending else max(0, lacking),
-        wanted=0 if ending else max(0, lacking + group.spec.resources.spare_nodes),
+        wanted=0 if ending else max(0, lacking + _wanted_spares(group)),
         shunned=frozenset(roster.shunned),
         gone=roster.lost | {place.index for place in roster.retired},
         vacate=roster.vacate,
         refusal=roster.refusal,
+        unwanted=roster.unwanted,
         lineup=frozenset(place.index for place in group.spec.nodes),
     )
 
@@ -132,6 +142,12 @@ def _lacking(group: Group) -> int:
     roster = group.roster
     staying = [place for place in group.spec.nodes if place.index not in roster.lost and place.index not in roster.draining]
     return sizes(group)[0] - len(staying) - len(roster.spares)
+
+
+def _wanted_spares(group: Group) -> int:
+    roster = group.roster
+    needs_successor = roster.unwanted in group.spec.positions and roster.unwanted not in roster.lost | roster.draining
+    return max(group.spec.resources.spare_nodes, int(needs_successor))
 
 
 def _idle(group: Group) -> frozenset[int]:
@@ -151,6 +167,7 @@ def best_lineup(group: Group, now: float) -> Lineup | None:
     draining.sort(key=lambda place: (place.index in roster.sick, place.node_id == blamed))  # the last ones go first
     ready = [spare.place for spare in roster.spares if spare.warming_since is None]
     healthy = [place for place in present if place.index not in roster.draining] + ready
+    healthy.sort(key=lambda place: place.index == roster.unwanted)
     warming = len(ready) < len(roster.spares)
     waited = roster.short_since is None or roster.vacate is not None or now - roster.short_since >= group.spec.timeouts.shrink_s
     if len(healthy) < allowed[0] and (warming or not waited):

@@ -8,6 +8,7 @@ The lineup changes only while no rank can run on any of its nodes, including the
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from itertools import takewhile
 
@@ -191,7 +192,7 @@ def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
         lineup = () if group.roster.vacates else _better_lineup(group, seen, now)
         if lineup is None or busy(seen) or any(r.ended_at for r in ranks):
             return group, ()
-        step = step_ahead(ranks) if all(r.restored_at and not r.has_stepped_down for r in ranks) else None
+        step = step_ahead(ranks) if _can_pause(ranks) else None
         how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
         why = "a node is being drained" if group.roster.short_since is not None else "more nodes are ready"
         why = why if group.roster.vacate is None or group.roster.refusal else group.roster.vacate.why
@@ -201,11 +202,19 @@ def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
     return group, (TerminateRanks(group.generation) if group.move.step is None else PauseRanks(group.generation, group.move.step),)
 
 
+def _can_pause(ranks: Iterable[RankReport]) -> bool:
+    """Return whether all ranks can stop at one step, and continue from its snapshot."""
+    return all(rank.restored_at and not rank.has_stepped_down for rank in ranks)
+
+
 def _better_lineup(group: Group, seen: Observation, now: float) -> Lineup | None:
     """Return a lineup that is worth a restart. Growing is not, if ranks may lack the memory for a snapshot."""
     if group.roster.short_since is None and (not group.roster.spares or lacks_snapshot_memory(seen)):
         return None
     lineup = best_lineup(group, now)
+    is_trial = group.roster.short_since is None and len(lineup or ()) == len(group.spec.nodes)
+    if is_trial and (group.doubts or not _can_pause(group.ranks)):  # it would lose work, so it waits for the next failure
+        return None
     return None if lineup == group.spec.nodes else lineup
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from orchestrator.core.model import Wish
-from orchestrator.core.nodes.checks import MAX_RETURNS, return_check_at
+from orchestrator.core.nodes.checks import MAX_RETURNS, count_returns, return_check_at
 from orchestrator.core.nodes.records import Alarms, NodeReason, NodeRecord, ServerCondition
 from workers.contract.health import CheckLevel, Condition, HealthAction
 
@@ -117,8 +117,8 @@ def _way_back(record: NodeRecord, busy: bool, now: float) -> tuple[str, str | No
     if record.pending_clear or (record.pending_check and record.pending_check.level is CheckLevel.LOAD):
         return f"KeepStep checks it under load {'when it has no jobs' if busy else 'now'}{returns}", _text(uncordon)
     due, check = return_check_at(record), command("check", name)
-    if due is None:
-        following = f"It fell sick again after {MAX_RETURNS} returns within a week, so KeepStep no longer takes it back by itself"
+    if count_returns(record, record.automatic.at) >= MAX_RETURNS:
+        following = f"It fell sick again after {MAX_RETURNS} returns within a week, so it stays out for a day, unless a job needs it"
         return following, _text(f"Have it serviced, then run {check}", uncordon)
     when = "when it has no jobs" if busy else f"in {math.ceil((due - now) / 60)} min" if due > now else "as soon as its monitor is ready"
     sooner = f"To move its jobs now, run {command('drain', name)}" if busy else f"To check it now, run {check}"

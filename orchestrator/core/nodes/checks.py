@@ -1,7 +1,7 @@
 """Decides when a node gets an active check, and what follows from the result. PURE.
 
 Invariants: a check under load starts only on a cordoned or suspect node without jobs; KeepStep lifts its own cordon only after such a check
-has passed; a check without a result proves nothing; a failed check never moves a running job.
+has passed, unless it was a precaution; a check without a result proves nothing; a failed check never moves a running job.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ FRESH_S = 3600.0  # a pass counts as the check before each job that starts withi
 JOBS_WAIT_S = 30.0  # for a quick check, at most
 RETRY_S = 60.0  # after a check that did not pass; doubles each time, up to FRESH_S
 PROBATION_S = 600.0  # a check may miss what made a node suspect, so it stays out this long; doubles with each recent return
-MAX_RETURNS, RETURNS_WINDOW_S = 5, 7 * DAY  # after so many, only a person takes the node back
+MAX_RETURNS, RETURNS_WINDOW_S = 5, 7 * DAY  # after so many, the node stays out for a day each time
 SHARED = frozenset({"storage"})  # checks that fail on healthy nodes too, when something that all nodes use is down
 DISTURBED = frozenset({"launch", "disk", "shared_memory", "gpu", "network"})  # checks that a job on the node can cause to fail
 
 
-def request(change: NodeChange, report: HealthReport | None, new_strikes: Sequence[Strike], busy: bool) -> None:
+def request(change: NodeChange, report: HealthReport | None, new_strikes: Sequence[Strike], busy: bool, is_needed: bool) -> None:
     """Ask for a check if one is due: before the node returns, after a failure, or before its next job. ``busy``: jobs hold the node."""
     record, now = change.record, change.now
     if not record.reachable:
@@ -33,8 +33,7 @@ def request(change: NodeChange, report: HealthReport | None, new_strikes: Sequen
         return
     gpus, last = record.seen.gpus > 0, record.last_check
     if record.automatic is not None:
-        due = return_check_at(record)
-        if due is not None and now >= due and not busy and report is not None and report.settled:
+        if now >= return_check_at(record, is_needed) and not busy and report is not None and report.settled:
             change.set(pending_check=PendingCheck(CheckLevel.LOAD, now, network=True, jobs_wait=True))
     elif any(strike.cause in LAUNCH_CAUSES for strike in new_strikes):
         change.set(pending_check=PendingCheck(CheckLevel.QUICK, now, jobs_wait=True))
@@ -65,15 +64,21 @@ def _suspect_is_due(record: NodeRecord, now: float) -> bool:
     return now >= max(record.suspicion.since + PROBATION_S, tried_at + FRESH_S)
 
 
-def return_check_at(record: NodeRecord) -> float | None:
-    """Return from when a node that KeepStep cordoned may be checked under load. None: only if a person asks."""
+def return_check_at(record: NodeRecord, is_needed: bool = False) -> float:
+    """Return from when a node that KeepStep cordoned may be checked under load. ``is_needed``: see ``waiting.find_needed``."""
     assert record.automatic is not None
-    returns = sum(record.automatic.at - at < RETURNS_WINDOW_S for at in record.returns)
-    if returns >= MAX_RETURNS:
-        return None
+    returns = count_returns(record, record.automatic.at)
     suspected = any(c.type in (ServerCondition.SUSPECT, ServerCondition.FLAPPING) for c in record.found)
     wait_s = (PROBATION_S if suspected else RETRY_S if returns else 0.0) * 2.0**returns
+    if is_needed:
+        wait_s = min(wait_s, PROBATION_S)
+    elif returns >= MAX_RETURNS:
+        wait_s = DAY
     return max(record.automatic.at + wait_s, record.last_check.at + _retry_s(record) if record.last_check else 0.0)
+
+
+def count_returns(record: NodeRecord, until: float) -> int:
+    return sum(until - at < RETURNS_WINDOW_S for at in record.returns)
 
 
 def _retry_s(record: NodeRecord) -> float:

@@ -3,7 +3,7 @@
 Invariants
 - KeepStep acts on the conditions that hold now, never on an event, and never touches a person's cordon.
 - A circuit breaker stops automatic cordons once they have hit half of the nodes within ``BREAKER_WINDOW_S``. So many faults at once
-  usually have one cause, or come from a wrong rule.
+  usually have one cause, or come from a wrong rule. It resets itself once all nodes have been well for ``BREAKER_CALM_S``.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from orchestrator.core.model import Node, Wish
+from orchestrator.core.model import Job, Node, Wish
 from orchestrator.core.nodes import checks, suspects
 from orchestrator.core.nodes.advice import BREAKER_TRIPPED, NO_NODE_LEFT
 from orchestrator.core.nodes.observation import forgotten, learn, observe
@@ -28,10 +28,12 @@ from orchestrator.core.nodes.records import (
     ServerCondition,
     Submitter,
 )
+from orchestrator.core.nodes.waiting import find_needed
 from workers.contract.health import CheckResult, HealthReport
 from workers.contract.messages import Incident
 
 BREAKER_WINDOW_S = 300.0
+BREAKER_CALM_S = 3600.0
 BREAKER_MIN_NODES = 4  # in a smaller cluster, one or two real faults would trip it
 
 
@@ -49,6 +51,7 @@ class NodeWorld:
     cleared: Collection[str] = ()  # nodes whose pending clear is done
     bundles: Mapping[str, str | None] = field(default_factory=dict)  # by job id
     submitters: Mapping[str, Submitter] = field(default_factory=dict)  # by job id, for the jobs of ``incidents``
+    jobs: Sequence[Job] = ()
 
 
 @dataclass(frozen=True)
@@ -73,6 +76,10 @@ def plan_nodes(world: NodeWorld, now: float) -> NodePlan:
     for number, incident in world.incidents:
         blamed.setdefault(names.get(incident.blamed_node or ""), []).append((number, incident))
     strikes, busy = {}, {names.get(node_id) for node_id in world.busy}
+    moves = [(job, result) for job in world.jobs for result in job.turn.node_history.results if result.has_helped]
+    for job, result in sorted(moves, key=lambda move: move[1].at):
+        if left := names.get(result.node_id):
+            suspects.add_move_strike(changes[left], job, result, left in busy)
     for name, change in changes.items():
         if name in world.reports:
             learn(change, world.reports[name])
@@ -81,16 +88,17 @@ def plan_nodes(world: NodeWorld, now: float) -> NodePlan:
         if name in world.checked:
             checks.finish(change, world.checked[name], name in busy)
         strikes[name] = suspects.add_strikes(change, blamed.get(name, ()), world.bundles, world.submitters)
-    tripped = _cordon_all(changes.values(), world.alarms, now)
+    needed = find_needed([change.record for change in changes.values()], world.jobs)
+    tripped = _cordon_all(changes.values(), world.alarms, needed, now)
     for name, change in changes.items():
-        checks.request(change, world.reports.get(name), strikes[name], name in busy)
+        checks.request(change, world.reports.get(name), strikes[name], name in busy, name in needed)
     listed = {node.name for node in world.nodes}
     forget = [c.record for name, c in changes.items() if name not in listed and not c.changed and forgotten(c.record, now)]
     alarms, events = _alarms([change.record for change in changes.values()], world.alarms, tripped, now)
     return NodePlan([change for change in changes.values() if change.changed], forget, alarms, events)
 
 
-def _cordon_all(changes: Collection[NodeChange], alarms: Alarms, now: float) -> bool:
+def _cordon_all(changes: Collection[NodeChange], alarms: Alarms, needed: Collection[str], now: float) -> bool:
     """Cordon or drain the nodes with faults, as far as the breaker allows. Return whether it has tripped."""
     workers = [change for change in changes if change.record.seen.cpus > 0]
     excused = suspects.faults_of_jobs(change.record for change in workers)
@@ -100,14 +108,23 @@ def _cordon_all(changes: Collection[NodeChange], alarms: Alarms, now: float) -> 
     tripped = alarms.breaker_since is not None
     for change in workers:
         was_open = change.record.takes_jobs
-        suspects.judge(change, excused, open_nodes - was_open)
-        if change.record.automatic is not None:
+        is_needed, cordon = change.record.name in needed, change.record.automatic
+        suspects.judge(change, excused, open_nodes - was_open, is_needed)
+        if is_needed and cordon is not None and cordon.is_precaution and not change.record.faults:
+            _lift_precaution(change)
+        elif change.record.automatic is not None:
             _cordon(change, may_drain=not tripped or change.record.automatic.wish is Wish.DRAINING)
         elif change.record.reachable and change.record.faults and not tripped:
             _cordon(change, may_drain=True)
             open_nodes, recent = open_nodes - was_open, recent + 1
             tripped = size >= BREAKER_MIN_NODES and 2 * recent >= size
     return tripped
+
+
+def _lift_precaution(change: NodeChange) -> None:
+    strikes = tuple(strike for strike in change.record.strikes if strike.cause not in suspects.LOSS_CAUSES)
+    change.set(automatic=None, uncordoned_at=change.now, pending_check=None, losses=(), strikes=strikes)
+    change.log(NodeReason.UNCORDONED, "a job needs it, and it had no fault besides leaving the cluster")
 
 
 def _counts_for_breaker(record: NodeRecord, alarms: Alarms, now: float) -> bool:
@@ -122,11 +139,19 @@ def _cordon(change: NodeChange, may_drain: bool) -> None:
     """Make KeepStep's cordon match the worst fault. When all faults have ended, jobs may stay, but the cordon lasts until a check."""
     old, faults = change.record.automatic, change.record.faults
     wish = WISH_OF[faults[0].action] if faults and may_drain else Wish.CORDONED
+    is_precaution = all(fault.type == ServerCondition.FLAPPING for fault in faults) and (old is None or old.is_precaution)
     if old is None or (old.wish, wish) == (Wish.CORDONED, Wish.DRAINING):
-        change.set(automatic=Cordon(wish, KEEPSTEP, faults[0].message, change.now))
+        change.set(automatic=Cordon(wish, KEEPSTEP, faults[0].message, change.now, is_precaution=is_precaution))
         change.log(EVENT_OF[wish], faults[0].message)
-    elif old.wish is not wish:
-        change.set(automatic=replace(old, wish=wish))
+    else:
+        change.set(automatic=replace(old, wish=wish, is_precaution=is_precaution))
+
+
+def _has_calmed(records: Sequence[NodeRecord], tripped_at: float, now: float) -> bool:
+    """Return whether the cordoned nodes have been back for a while, and no node has a fault."""
+    returned_at = max((record.uncordoned_at or 0.0 for record in records), default=0.0)
+    is_any_sick = any(record.is_worker and (record.automatic or record.faults) for record in records)
+    return not is_any_sick and tripped_at < returned_at <= now - BREAKER_CALM_S
 
 
 def _alarms(records: Sequence[NodeRecord], old: Alarms, tripped: bool, now: float) -> tuple[dict[str, float | None], list[NodeEvent]]:
@@ -135,6 +160,9 @@ def _alarms(records: Sequence[NodeRecord], old: Alarms, tripped: bool, now: floa
     if tripped and old.breaker_since is None:
         changed["breaker_since"] = now
         events.append(NodeEvent(None, now, NodeReason.BREAKER_TRIPPED, BREAKER_TRIPPED))
+    elif old.breaker_since is not None and _has_calmed(records, old.breaker_since, now):
+        changed |= {"breaker_since": None, "breaker_reset_at": now}
+        events.append(NodeEvent(None, now, NodeReason.BREAKER_RESET, "all nodes are well again, so KeepStep resumes automatic cordons"))
     no_node = not any(record.takes_jobs for record in records) and any(record.automatic for record in records)
     if no_node and old.no_node_since is None:
         changed["no_node_since"] = now

@@ -74,6 +74,7 @@ class Cordon:
     reason: str
     at: float
     deadline: float | None = None  # of a drain: the machine goes away then
+    is_precaution: bool = False  # the node only flaps, and nothing on it was found broken
 
 
 @dataclass(frozen=True)
@@ -150,6 +151,7 @@ class NodeRecord:
     monitor_memory: str = ""
     strikes: tuple[Strike, ...] = ()
     incidents_seen: int = 0  # id of the newest incident that gave a strike
+    moves_seen: float = 0.0  # time of the newest trial move that blamed it
     losses: tuple[float, ...] = ()  # when Ray recently lost it
     returns: tuple[float, ...] = ()  # when KeepStep recently took it back
     pending_check: PendingCheck | None = None

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from orchestrator.core.model import Job
+from orchestrator.core.node_history import MoveResult
 from orchestrator.core.nodes.records import DAY, NodeChange, NodeReason, NodeRecord, ServerCondition, Strike, Submitter
 from workers.contract.health import Condition, HealthAction
 from workers.contract.messages import FailureClass, Incident
@@ -18,6 +20,7 @@ from workers.policy.verdict import KILLS
 LAUNCH_CAUSES = frozenset({"cannot_start", "start_timeout"})
 LOSS_CAUSES = frozenset({"agent_lost", "node_lost"})
 CAUSES = LAUNCH_CAUSES | LOSS_CAUSES | {"signal", "hang", "hardware"}
+MOVE_CAUSE = "trial_move"
 HALF_LIFE_S = 3 * DAY
 STRIKE_LIFE_S = 7 * DAY
 SUSPECT_SCORE = 1 + 0.5 ** (DAY / HALF_LIFE_S)  # two jobs within a day
@@ -54,6 +57,17 @@ def add_strikes(
     strikes = tuple(strike for strike in (*change.record.strikes, *new) if now - strike.at < STRIKE_LIFE_S)
     change.set(strikes=strikes[-MAX_STRIKES:], losses=tuple(at for at in change.record.losses if now - at < FLAP_WINDOW_S))
     return new
+
+
+def add_move_strike(change: NodeChange, job: Job, result: MoveResult, is_busy: bool) -> None:
+    """Count that ``job`` is well since it left this node. If other jobs hold the node, they may have slowed it down."""
+    if result.at <= change.record.moves_seen:
+        return
+    change.set(moves_seen=result.at)
+    if not (result.is_for_speed and is_busy):
+        strike = Strike(result.at, job.id, job.attempt, MOVE_CAUSE, job.spec.bundle or job.id, Submitter(job.project, job.user))
+        change.set(strikes=(*change.record.strikes, strike))
+        change.log(NodeReason.STRIKE, f"{job.id} {'was slow' if result.is_for_speed else 'kept failing'} here, and is well on another node")
 
 
 def faults_of_jobs(records: Iterable[NodeRecord]) -> set[Strike]:
@@ -94,8 +108,10 @@ def barred_projects(record: NodeRecord, now: float) -> set[str]:
     return {strike.submitter.project for strike in launches if strike.submitter is not None}
 
 
-def judge(change: NodeChange, excused: Collection[Strike], others: int) -> None:
-    """Begin or end the conditions Suspect and Flapping. ``excused``: see ``faults_of_jobs``. ``others``: other nodes that take jobs."""
+def judge(change: NodeChange, excused: Collection[Strike], others: int, is_needed: bool) -> None:
+    """Begin or end the conditions Suspect and Flapping. ``excused``: see ``faults_of_jobs``. ``others``: other nodes that take jobs.
+
+    ``is_needed``: see ``waiting.find_needed``."""
     record = change.record
     if not (record.strikes or record.losses or record.found):
         return
@@ -103,18 +119,21 @@ def judge(change: NodeChange, excused: Collection[Strike], others: int) -> None:
         others = KEEP_NODES  # it is out already
     strikes = _once_per_outage(strike for strike in record.strikes if strike not in excused)
     change.set_condition(ServerCondition.SUSPECT, _suspect(strikes, others, change.now))
-    change.set_condition(ServerCondition.FLAPPING, _flapping(record, others, change.now))
+    change.set_condition(ServerCondition.FLAPPING, _flapping(record, 0 if is_needed else others, change.now))
 
 
 def _suspect(strikes: Sequence[Strike], others: int, now: float) -> Condition | None:
     launches = [strike for strike in strikes if strike.cause in LAUNCH_CAUSES]
     attempts = {(strike.job_id, strike.attempt) for strike in launches if now - strike.at < DAY}
+    is_left = any(strike.cause == MOVE_CAUSE and now - strike.at < HALF_LIFE_S for strike in strikes)
     if score(launches, now) >= SUSPECT_SCORE or len(attempts) >= FAILED_LAUNCHES:
         strikes, keep, reason, what = launches, KEEP_NODES_AFTER_LAUNCHES, "FailedLaunches", "could not start"
         if count_witnesses(s for s in launches if s.cause == "cannot_start" and now - s.at < QUEUE_WINDOW_S) >= QUEUE_WITNESSES:
             keep = 0
     elif score(strikes, now) >= SUSPECT_SCORE:
         keep, reason, what = KEEP_NODES, "FailedJobs", "failed"
+    elif is_left:
+        return _suspect_after_move(strikes, now)
     else:
         return None
     jobs = {strike.job_id: strike.cause for strike in strikes}
@@ -123,6 +142,14 @@ def _suspect(strikes: Sequence[Strike], others: int, now: float) -> Condition | 
     remedy = f"Find the cause with `keepstep incidents {strikes[-1].job_id}` and repair it."
     is_confirmed = count_witnesses(strike for strike in strikes if now - strike.at < HALF_LIFE_S) > 1
     return ServerCondition.SUSPECT.condition(_action(is_confirmed, others, keep), reason, message, remedy, now, evidence)
+
+
+def _suspect_after_move(strikes: Sequence[Strike], now: float) -> Condition:
+    """It only warns, because one job can stage all of this."""
+    job_id = next(strike.job_id for strike in reversed(strikes) if strike.cause == MOVE_CAUSE)
+    message = "A job was slow or kept failing on it, and is well on another node."
+    remedy = f"Find the cause with `keepstep events {job_id}` and repair it."
+    return ServerCondition.SUSPECT.condition(HealthAction.WARN, "FailedJobs", message, remedy, now, f"{job_id} ({MOVE_CAUSE})")
 
 
 def _flapping(record: NodeRecord, others: int, now: float) -> Condition | None:

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 
 from orchestrator.core.model import Job, Node, NodeState, Wish, World
 from orchestrator.core.nodes.checks import awaits_first_check, jobs_wait
 from orchestrator.core.nodes.records import NodeRecord
-from orchestrator.core.nodes.suspects import barred_projects
+from orchestrator.core.nodes.suspects import FLAPS, barred_projects
 from orchestrator.core.resources import Need, holds, need_per_node, room
 from orchestrator.core.scheduling.answers import Placement, Waiting
+from orchestrator.core.states import Desired
 
 NAMED = 3  # nodes in a message
 
@@ -31,13 +32,32 @@ def apply_cordons(world: World, records: Mapping[str, NodeRecord], now: float, m
     return replace(world, nodes=nodes, in_check=in_check, sick=sick, barred=barred)
 
 
+def find_needed(records: Collection[NodeRecord], jobs: Iterable[Job]) -> set[str]:
+    """Return the names of flapping or automatically cordoned nodes without which a job lacks nodes, or has none to fall back on."""
+    usable = [record for record in records if record.is_worker and record.manual is None and record.notice is None]
+    doubtful = {record.name for record in usable if record.automatic or len(record.losses) >= FLAPS}
+    needed: set[str] = set()
+    if not doubtful:
+        return needed
+    wanted = (job.spec.resources for job in jobs if job.desired is Desired.RUN)
+    for need, fewest, most in {(need_per_node(one), one.min_nodes or one.nodes, one.nodes) for one in wanted}:
+        fitting = {record.name for record in usable if _suits(record.seen, need)}
+        if len(fitting - doubtful) <= most and fewest <= len(fitting):
+            needed |= fitting & doubtful
+    return needed
+
+
+def _suits(node: Node, need: Need) -> bool:
+    return holds(room(node.cpus, node.gpus, node.memory_gb), need.room) and need.selector.accepts(node.labels)
+
+
 def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Job], world: World) -> dict[str, Placement | Waiting]:
     """Return the scheduler's ``answers``, where each reason to wait begins with the closed nodes that suit the job."""
     closed = [n for n in world.nodes or () if n.state is NodeState.READY and (n.wish is not Wish.SCHEDULABLE or n.id in world.in_check)]
 
     @cache  # many jobs have the same needs
     def preface(need: Need) -> str:
-        fitting = [n for n in closed if holds(room(n.cpus, n.gpus, n.memory_gb), need.room) and need.selector.accepts(n.labels)]
+        fitting = [n for n in closed if _suits(n, need)]
         cordoned = _listed([n for n in fitting if n.wish is not Wish.SCHEDULABLE], "cordoned, see `keepstep node list`")
         return cordoned + _listed([n for n in fitting if n.wish is Wish.SCHEDULABLE], "in a health check")
 

@@ -28,7 +28,7 @@ def waiting_request(job: Job, attempt: Attempt | None, rules: Rules, now: float)
         nodes=resources.nodes,
         fewest=fewest_to_start(job),
         spares=resources.spare_nodes,
-        avoided=suspects(job, attempt),
+        avoided=suspects(job, attempt) | job.turn.node_history.avoided,
         longest_run_s=_longest_run_s(job, now),
         claim=job.turn.claim,
     )
@@ -81,12 +81,13 @@ def running_request(job: Job, attempt: Attempt, world: World, nodes: Nodes, now:
     need, labels = need_per_node(job.spec.resources), _labels(attempt, nodes)
     may_mix = need.selector.gpu_types and GPU_TYPE not in need.selector.same
     own_types = {label(one, GPU_TYPE) for one in labels}
+    of_other_types = {node.id for node in nodes.values() if may_mix and label(node.labels, GPU_TYPE) not in own_types}
     return Request(
         **_standing(job, world.rules, job.waits.queued_s, now),
         need=need.on(need.selector.beside(labels)),
         nodes=next(count for count in (to_replace, missing, wanted) if count > 0),
         barred=report.shunned | {place.node_id for place in attempt.nodes},
-        avoided=frozenset(node.id for node in nodes.values() if may_mix and label(node.labels, GPU_TYPE) not in own_types),
+        avoided=job.turn.node_history.avoided | of_other_types,
         longest_run_s=_longest_run_s(job, now),
         claim=job.turn.claim,
         replaces=to_replace > 0,

@@ -26,6 +26,7 @@ except BlockingIOError:
 broken_gpu = Path("broken-" + os.environ["KEEPSTEP_GROUP"].partition("@")[0].rpartition(".")[2])  # by the index of this node
 if broken_gpu.exists():
     raise RuntimeError("No CUDA GPUs are available")
+flaky, slow = (Path(broken_gpu.name.replace("broken", flaw)) for flaw in ("flaky", "slow"))
 run = keepstep.start()
 assert str(run.world_size) != os.environ.get("BAD_SIZE"), "the batch does not fit"
 torch.manual_seed(0)
@@ -36,11 +37,14 @@ optimizer = torch.optim.AdamW(model.parameters())
 data = Batches(len(inputs), 24)
 torch.manual_seed(1 + run.rank)
 run.restore(model=model, optimizer=optimizer, data=data, elastic="ELASTIC" in os.environ)
+first_step = run.steps
 
 with open("samples", "a", buffering=1) as notes:
     for samples in data.forever():
         time.sleep(0 if Path("hurry").exists() else float(os.environ.get("STEP_S", "0.1")))
-        if broken_gpu.exists():
+        if slow.exists():
+            time.sleep(0.6)
+        if broken_gpu.exists() or (flaky.exists() and run.steps >= first_step + 8):
             raise RuntimeError("CUDA error: unspecified launch failure")
         optimizer.zero_grad()
         (model(inputs[samples]) - 1).pow(2).mean().backward()

@@ -35,6 +35,7 @@ def verdict(shm: Path, ranks: int, framework: str = "pytorch") -> Bottleneck:
         ("checkpoint loader", 2, "checkpoint", None),
         ("rank-2 loader", 3, "slow_rank", 2),
         ("rank-1 loader accumulate", 2, "slow_rank", 1),
+        ("rank-1 loader sharded", 2, "slow_rank", 1),
         ("data-0 loader buffers compiled", 2, "slow_rank", 0),
         ("compute loader", 2, "compute", None),
     ],

@@ -1,4 +1,4 @@
-"""A DDP training that is built to be bound by one thing. Arguments: that thing, the data source, and options. Sleeps stand for work."""
+"""A training that is built to be bound by one thing. Arguments: that thing, the data source, and options. Sleeps stand for work."""
 
 import contextlib
 import os
@@ -48,9 +48,13 @@ def batches():
 
 
 width = 1500 if bound == "communication" else 4
-model = nn.parallel.DistributedDataParallel(
-    nn.Sequential(nn.Linear(4, width), nn.Linear(width, width), *[nn.BatchNorm1d(width)] * ("buffers" in options))
-)
+model = nn.Sequential(nn.Linear(4, width), nn.Linear(width, width), *[nn.BatchNorm1d(width)] * ("buffers" in options))
+if "sharded" in options:
+    from torch.distributed.fsdp import fully_shard
+
+    fully_shard(model, mesh=torch.distributed.init_device_mesh("cpu", (run.world_size,)))
+else:
+    model = nn.parallel.DistributedDataParallel(model)
 forward = torch.compile(model, backend="aot_eager") if "compiled" in options else model
 run.restore(model=forward, ballast=torch.zeros(15_000_000 if bound == "checkpoint" else 1))
 for batch in batches():

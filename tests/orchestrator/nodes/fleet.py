@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from orchestrator.core.model import Job
 from orchestrator.core.nodes.advice import Advice, advise
 from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
 from orchestrator.core.nodes.records import Alarms, NodeChange, NodeEvent, NodeRecord, Submitter
@@ -37,6 +38,7 @@ class Fleet:
         self.events: list[NodeEvent] = []
         self.incidents: list[Incident] = []
         self.submitters: dict[str, Submitter] = {}
+        self.jobs: list[Job] = []
         self.look()
         self.look(checked=dict.fromkeys(self.nodes, PASSED))
         self.events.clear()
@@ -62,6 +64,7 @@ class Fleet:
         self.now += seconds
         incidents = list(enumerate(self.incidents, 1))
         news["submitters"] = {one.job_id: Submitter(one.job_id, one.job_id) for one in self.incidents} | self.submitters
+        news["jobs"] = self.jobs
         plan = plan_nodes(
             NodeWorld(self.records, [*self.nodes.values()], self.alarms, self.busy, self.reports, incidents, **news), self.now
         )

@@ -110,7 +110,7 @@ def test_only_force_uncordons_a_sick_node_and_only_for_that_fault() -> None:
     assert fleet.n0.wish == "draining"
 
 
-def test_a_node_that_keeps_falling_sick_waits_for_a_person() -> None:
+def test_a_node_that_keeps_falling_sick_stays_out_and_asks_for_a_person() -> None:
     fleet = Fleet()
     for returns in range(MAX_RETURNS + 1):
         fleet.report(fault())

@@ -31,7 +31,7 @@ from workers.contract.agent_messages import Copy, Link
 from workers.contract.messages import Grant, NodePlace
 from workers.policy.actions import PauseRanks, Release
 from workers.policy.group import AgentSeen, EndRequest, Group, Move, Spare, Stage
-from workers.policy.lineup import best_lineup, node_report
+from workers.policy.lineup import SHORT_SHUN_S, SHUN_S, best_lineup, keep_roster, node_report
 from workers.policy.lost_nodes import losses
 from workers.policy.restart import decide_group
 
@@ -248,3 +248,26 @@ def test_a_job_grows_only_if_it_can_take_a_snapshot(texts: list[str], events: li
 def test_an_error_on_a_sick_node_does_not_fail_the_job(roster: dict[str, Any], stage: Stage, cause: str) -> None:
     after = decide_group(trained(Stage.TRAINING, (), roster), look(status(0, rank(0)), status(1, RAISED)), NOW).group
     assert (after.stage, after.incidents[-1].cause) == (stage, cause)
+
+
+@pytest.mark.parametrize(
+    ("spares", "changes", "doubts", "moves", "wanted"),
+    [
+        pytest.param((2,), {}, (), True, 0, id="a spare is ready"),
+        pytest.param((), {}, (), False, 1, id="it asks for a spare, and does not shrink"),
+        pytest.param((2,), {"restored_at": None}, (), False, 0, id="no snapshots"),
+        pytest.param((2,), {}, ("StateNotSaved",), False, 0, id="incomplete snapshots"),
+    ],
+)
+def test_an_unwanted_node(spares: tuple[int, ...], changes: dict[str, Any], doubts: tuple[str, ...], moves: bool, wanted: int) -> None:
+    before = trained(Stage.TRAINING, spares, {"elastic": True}, doubts=doubts, given=spec(min_nodes=1, shrink_s=0))
+    seen = look(*(status(n, rank(n, **changes)) for n in range(2)), others=(SPARE,) * len(spares), grant=Grant(unwanted=0))
+    after = decide_group(before, seen, NOW).group
+    assert (after.move is not None, node_report(after).missing, node_report(after).wanted) == (moves, 0, wanted)
+    assert best_lineup(after, NOW) == (PLACES[2 if spares else 0], PLACES[1])  # a restart takes the spare in any case
+
+
+@pytest.mark.parametrize(("waited_s", "shunned"), [(SHORT_SHUN_S - 1, {"n2"}), (SHORT_SHUN_S + 1, set())])
+def test_a_job_that_stands_still_tries_a_shunned_node_again(waited_s: float, shunned: set[str]) -> None:
+    roster = {"lost": frozenset({1}), "short_since": NOW - 100, "shunned": {"n2": NOW - waited_s + SHUN_S}}
+    assert node_report(keep_roster(trained(Stage.REPLACING, (), roster), look(status(0), GONE), NOW)).shunned == shunned
