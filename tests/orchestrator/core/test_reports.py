@@ -147,7 +147,7 @@ def test_a_crash_loop_saves_every_incident_but_does_not_grow_the_job() -> None:
     incidents = tuple(incident(generation) for generation in range(2, 2 * KEPT_INCIDENTS))
     for one in incidents:
         assert training.report(GroupPhase.RECOVERING, generation=one.generation, incidents=(one,)).incidents == (one,)
-    assert training.job.open_incidents == incidents[-KEPT_INCIDENTS:]
+    assert training.job.open_incidents == (incidents[0], *incidents[1 - KEPT_INCIDENTS :])
 
 
 CURRENT = {"protection": ProtectionState()}  # coordinators of 0.2 report none
