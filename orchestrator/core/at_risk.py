@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from keepstep.client.losses import steps_text
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.report import Source
-from orchestrator.core.estimates import trains
-from orchestrator.core.model import Job
+from orchestrator.core.model import Job, trains
 
 
 @dataclass(frozen=True)

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from keepstep.reasons import Reason
-from orchestrator.core.model import Attempt, Job
+from orchestrator.core.model import Attempt, Job, trains
 from orchestrator.core.resources import Need, need_per_node
 from orchestrator.core.scheduling.pool import Pool
-from orchestrator.core.states import Desired, JobState
+from orchestrator.core.states import JobState
 from orchestrator.core.without_group import run_limit
 
 HORIZON_S = 10 * 365 * 86400.0  # a later end means that success.steps is not meant to be reached
@@ -33,10 +33,6 @@ def remaining_s(job: Job) -> float | None:
         return None
     seconds = job.pace.seconds_for(goal - job.step)
     return seconds if seconds is not None and seconds < HORIZON_S else None
-
-
-def trains(job: Job) -> bool:
-    return job.state is JobState.RUNNING and job.desired is Desired.RUN and job.unreachable_since is None
 
 
 def steps_per_second(job: Job) -> float | None:

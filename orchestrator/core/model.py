@@ -169,6 +169,10 @@ class Job:
         return self.checkpoint_step if self.checkpoint_step is not None or self.origin is None else self.origin.step
 
 
+def trains(job: Job) -> bool:
+    return job.state is JobState.RUNNING and job.desired is Desired.RUN and job.unreachable_since is None
+
+
 @dataclass(frozen=True)
 class ReportIntake:
     """What the server remembers of an attempt's reports to validate and complete the next ones."""
