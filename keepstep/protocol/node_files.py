@@ -106,8 +106,8 @@ class NodeFiles:
     def note(self, reason: str, key: str) -> Path:
         return self.shm / f"note-{reason}-{key}"
 
-    def metrics(self, generation: int | str) -> Path:
-        return self.shm / f"metrics-{generation}"
+    def metrics(self, generation: int | str, is_last_rank: bool = False) -> Path:
+        return self.shm / f"metrics-{generation}{'-last' * is_last_rank}"
 
     def collective_answer(self, rank: int) -> Path:
         return self.shm / f"collective-{rank}.json"

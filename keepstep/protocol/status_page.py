@@ -44,7 +44,8 @@ _AT_TIMES = _AT_RING + RING * _STEP.size  # also a ring, so that a kill while wr
 _AT_METRICS = _AT_TIMES + RING * _TIMES.size  # sequence, length, text
 _AT_UNASKED, _AT_LEFT_TRAINER = SIZE - 16, SIZE - 8
 _AT_TERMINATED = SIZE - 24
-_METRICS_ROOM = _AT_TERMINATED - _AT_METRICS - 16
+_AT_FINITE_STEP, _AT_NAN_STEP = SIZE - 32, SIZE - 40
+_METRICS_ROOM = _AT_NAN_STEP - _AT_METRICS - 16
 
 
 @dataclass(frozen=True)
@@ -78,6 +79,8 @@ class StatusView:
     has_left_trainer: bool = False  # see ``StatusPage.leave_trainer``
     is_unasked: bool = False  # see ``StatusPage.mark_unasked``
     is_terminated: bool = False  # see ``StatusPage.mark_terminated``
+    finite_step: int = 0  # see ``StatusPage.mark_weights``
+    nan_step: int = 0
 
 
 def metrics_fit(values: dict[str, float], nonfinite: dict[str, int]) -> bool:
@@ -140,6 +143,11 @@ class StatusPage:
     def mark_terminated(self) -> None:
         """Record that KeepStep or a trainer has caught SIGTERM, so exit code 0 does not mean that training has finished."""
         self._put(_AT_TERMINATED, 1)
+
+    def mark_weights(self, step: int, is_ruined: bool) -> None:
+        """Record the newest step whose sampled weights were sound, and the first at which they were NaN."""
+        if not self._get(_AT_NAN_STEP):
+            self._put(_AT_NAN_STEP if is_ruined else _AT_FINITE_STEP, step)
 
     def leave_trainer(self) -> None:
         """Record that a script without KeepStep's calls does other work than training, until the next ``attach`` or ``detach``."""
@@ -272,6 +280,8 @@ class StatusPage:
             has_left_trainer=bool(self._get(_AT_LEFT_TRAINER)),
             is_unasked=bool(self._get(_AT_UNASKED)),
             is_terminated=bool(self._get(_AT_TERMINATED)),
+            finite_step=self._step(_AT_FINITE_STEP),
+            nan_step=self._step(_AT_NAN_STEP),
         )
 
     def _phase(self) -> RankPhase:

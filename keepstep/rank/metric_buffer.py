@@ -1,4 +1,4 @@
-"""The metric buffer: a ring in shared memory that holds every value of rank 0 until its agent has stored it.
+"""The metric buffer: a ring in shared memory that holds every value of the first or the last rank until its agent has stored it.
 
 Each generation has its own file, which outlives both rank and agent. The rank publishes a step by raising WRITTEN after the step's last
 value, so a kill never leaves half a step. It never overwrites values that the agent has not freed, and it never waits.
@@ -36,8 +36,10 @@ WARNINGS = {
 class MetricBuffer:
     """The rank's side. ``warn`` takes a key and a text from WARNINGS. ``continues``: an earlier process of the rank has made steps."""
 
-    def __init__(self, shm: Path, generation: int, warn: Callable[[str, str], None], continues: bool = False) -> None:
-        self._path, self._warn = NodeFiles(shm).metrics(generation), warn
+    def __init__(
+        self, shm: Path, generation: int, warn: Callable[[str, str], None], continues: bool = False, is_last_rank: bool = False
+    ) -> None:
+        self._path, self._warn = NodeFiles(shm).metrics(generation, is_last_rank), warn
         self._numbers: dict[str, int] = {}
         self._descriptor: int | None = None
         self._reserved = self._step = 0

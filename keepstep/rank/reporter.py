@@ -44,7 +44,8 @@ class Reporter:
         shm, place = self._environment.shm, self._environment.place
         if self.board and shm:
             warn = partial(self.warn, EventReason.RECORD_INCOMPLETE)
-            history = MetricBuffer(shm, place.generation, warn, job_steps > 0) if place.rank == 0 else None
+            has_curves = place.rank in (0, place.world_size - 1)  # in a pipeline, the last rank has the loss
+            history = MetricBuffer(shm, place.generation, warn, job_steps > 0, place.rank > 0) if has_curves else None
             self.queue = framework.queue if isinstance(framework, Queues) else None
             self.metrics = Metrics(self.board, history, self.queue)
             self.tracer = Tracer(framework, self.board, NodeFiles(shm).trace(place.rank))

@@ -78,7 +78,7 @@ class Snapshots:
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
         self._slots = SLOTS  # number that fit into memory, as last reported
         self.background = Background(framework)
-        self.verifier = Verifier(environment, framework, stage)
+        self.verifier = Verifier(environment, framework, stage, reporter.board)
         self._start_s = 0.0  # that it took to start the copy in the background
         self._resumed_at: int | None = None  # the first step after a restart that has kept the interval
         self._reached_step = 0  # of the newest state from before the restart; steps up to it are repeated on purpose
@@ -233,9 +233,11 @@ class Snapshots:
         if self.is_guarded and self._agreement.abandonment(self._stages.begun):
             self.probe()  # this rank may know the cause too
             raise StateError("the log of another rank says why")  # more snapshots would overwrite the last one that all ranks have
-        if not is_last:
+        if is_last:
+            self.verifier.sample_weights()
+        else:
             self.verifier.snapshot_begins(writer.list_steps(), pin)
-            self.interval.observe_sketch(2 * self.verifier.sample_seconds)
+            self.interval.observe_sketch(2 * self.verifier.sample_seconds if self._environment.verifies else 0.0)
         begun = time.perf_counter()
         owned = None if is_last else self.background.steady(self._stage.parts, writer.shape_changes)
         self._say_why_copies_block()

@@ -1,4 +1,7 @@
-"""Records the sketch of the step after each snapshot, and compares the one that a restart repeats. It never ends a training."""
+"""Records the sketch of the step after each snapshot, and compares the one that a restart repeats. It never ends a training.
+
+Its samples also show the agent whether the weights are NaN.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ from keepstep.frameworks.registry import Adapter, WatchesOptimizers
 from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.sanitizing import cut_text
+from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.verification import (
     MAX_DETAIL,
     RANK_SLOTS,
@@ -32,6 +36,7 @@ from keepstep.protocol.verification import (
     write_sketch,
 )
 from keepstep.snapshot.own_state import OwnState
+from keepstep.verification.nan_watch import NanWatch
 from keepstep.verification.sampling import LateSample
 from keepstep.verification.selection import Leaves, Selection, select_from_state
 from keepstep.verification.sketch import Kind, has_trained, unpack_sample
@@ -56,7 +61,7 @@ class _Base:
 class Verifier:
     """Serves one stage, and does nothing before ``begin``. ``sample_seconds``: what the newest sample has cost."""
 
-    def __init__(self, environment: RankConfig, framework: Adapter, stage: Stage) -> None:
+    def __init__(self, environment: RankConfig, framework: Adapter, stage: Stage, board: StatusPage | None) -> None:
         self._environment, self._framework, self._stage = environment, framework, stage
         self._place = environment.place
         self._job = os.environ.get("KEEPSTEP_JOB_ID", "")
@@ -74,6 +79,8 @@ class Verifier:
         self._slots = [0] * RANK_SLOTS  # the base step in each
         self._pinned_step = 0
         self._step_seconds = self.sample_seconds = 0.0
+        self._board, self._nan_watch = board, NanWatch()
+        self._unchecked: deque[tuple[int, LateSample]] = deque()  # for NaN, with their steps
 
     def begin(self, restored: OwnState | None) -> None:
         """Ranks with roles train asynchronously, so no step can be repeated. A trial makes its own comparison, or measures."""
@@ -115,10 +122,10 @@ class Verifier:
 
     def snapshot_begins(self, held_steps: Collection[int], is_pinned: bool) -> None:
         """Sample the state from which a restart would resume. ``held_steps``: of the rank's other snapshots."""
+        if self._is_active or is_pinned or self._newest is None:
+            self.sample_weights()
         if not self._is_active:
             return
-        if not self._is_in_lockstep:
-            self._newest, self._is_in_lockstep = None, True
         step, sample = self._stage.job_steps, self._take_sample({})
         if self._base and not self._base.has_sketch:
             self._arriving.append((self._base, step, sample))
@@ -126,15 +133,31 @@ class Verifier:
         if is_pinned:
             self._pinned_step = step
 
+    def sample_weights(self) -> None:
+        """Sample the state of a snapshot. Without verification, only the first one and those for checkpoints need that."""
+        if self._environment.role is not None or self._environment.trial is not None:
+            return
+        if not (self._is_active and self._is_in_lockstep):
+            self._newest, self._is_in_lockstep = None, self._is_active
+        self._take_sample({})
+
     def store_sketches(self) -> None:
         """Store those whose values have arrived. Any thread may call it."""
         with self._lock:
+            self._check_weights()
             while self._arriving and self._arriving[0][2].has_arrived():
                 base, step, after = self._arriving.popleft()
                 if not base.has_sketch and has_trained(base.sample.wait(), after.wait()):
                     base.has_sketch = True
                     header = SketchHeader(base.step, step, self._place.generation, self._place.world_size, self._step_seconds, self._last)
                     self._write(SketchFile(header, base.sample.packed + after.packed), base.kept_steps)
+
+    def _check_weights(self) -> None:
+        while self._unchecked and self._unchecked[0][1].has_arrived():
+            step, sample = self._unchecked.popleft()
+            is_ruined = self._nan_watch.is_ruined(sample.wait())
+            if self._board and is_ruined is not None:
+                self._board.mark_weights(step, is_ruined)
 
     def _write(self, sketch: SketchFile, kept_steps: Collection[int]) -> None:
         assert self._environment.shm is not None
@@ -152,6 +175,7 @@ class Verifier:
             except Exception as error:  # a part's own code may raise anything, and the next snapshot reports what matters
                 self._newest, self._problem = LateSample(()), f"KeepStep cannot sample the state ({type(error).__name__})"
                 self.forget_selections()
+            self._unchecked.append((self._stage.job_steps, self._newest))
             self.sample_seconds = time.perf_counter() - begun
         return self._newest
 

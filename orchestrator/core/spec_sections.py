@@ -160,7 +160,7 @@ class Checkpoint(Section):
         description='Seconds between two checkpoints, above 0, up to 604800, or "auto": computed from the time of a write and the failure '
         "rate of the job (Young/Daly); null: not by time.",
     )
-    keep_last: int = Field(default=3, ge=2, le=1000, description="Checkpoints to keep, 2 to 1000.")
+    keep_last: int = Field(default=3, ge=2, le=1000, description="Newest checkpoints to keep, 2 to 1000. Up to 4 older ones stay too.")
     snapshot_every_steps: Annotated[int, Field(ge=1, le=10**9)] | Literal["auto"] = Field(
         default="auto", description='Steps between two snapshots in host memory, 1 to 10^9, or "auto".'
     )
@@ -221,7 +221,10 @@ class Restart(Section):
         " nodes, and pauses before each try.",
     )  # fmt: skip
     stop_on_nan: bool = Field(
-        default=False, description="True: a metric that is NaN or infinite in 3 reports in a row counts as an error in your program."
+        default=False, description="True: a metric that is NaN or infinite in 3 reports in a row counts like NaN weights."
+    )
+    divergence: Literal["auto", "roll_back", "warn"] = Field(
+        default="auto", description="auto: NaN weights roll back, and a rising loss warns. roll_back: both roll back. warn: both only warn."
     )
     window_hours: float = Field(default=24, gt=0, le=8760, description="Length of the window in hours, above 0, up to 8760.")
     resume: Resume | None = Field(

@@ -15,7 +15,7 @@ from orchestrator.core.model import Event, Job
 from orchestrator.core.sets.moves import Score
 from orchestrator.core.studies.trials import Curve, Point, Trial
 from orchestrator.jobs.costs import Costs
-from workers.metrics.history import MAX_ANSWER, History
+from workers.metrics.history import MAX_ANSWER, JobHistory
 from workers.metrics.series import MEAN, STEP, TIME
 
 LOG_BYTES, FINGERPRINT_BYTES = 8 * 2**20, 256 * 2**20  # of one trial
@@ -28,7 +28,7 @@ class Measurements:
         self._store, self._costs, self._folder_of = store, costs, folder_of
 
     def curve(self, job: Job, metric: str, points: int = MAX_ANSWER, first: int = 0, last: int = MAX_STEP) -> Curve:
-        series = History(self._folder_of(job)).overview([metric], first, last, points).get(metric)
+        series = JobHistory(self._folder_of(job)).overview([metric], first, last, points).get(metric)
         rows = [] if series is None else series[:, [STEP, TIME, MEAN]].tolist()
         return [Point(int(step), at, float(f"{value:.7g}") if math.isfinite(value) else None) for step, at, value in rows]
 

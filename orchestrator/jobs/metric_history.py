@@ -10,7 +10,7 @@ import numpy as np
 from keepstep.client.answers import MetricPoint
 from keepstep.protocol.status_page import MAX_STEP
 from orchestrator.errors import Unavailable
-from workers.metrics.history import History
+from workers.metrics.history import JobHistory
 from workers.metrics.series import COUNT, MEAN, STEP, TIME, Series
 
 Curves = dict[str, list[MetricPoint]]
@@ -40,9 +40,9 @@ class MetricHistory:
         return {name: _points(series) for name, series in found.items()}, following
 
     @contextmanager
-    def _opened(self) -> Iterator[History]:
+    def _opened(self) -> Iterator[JobHistory]:
         try:
-            yield History(self._url)
+            yield JobHistory(self._url)
         except Exception as error:  # storage libraries raise many types
             raise Unavailable(f"storage: cannot read the job's metrics: {error}") from error
 

@@ -272,7 +272,7 @@ class Job:
         wait_for("no shared memory is left", lambda: not list(SHARED.glob(f"*/{self.id}*")), 10)
 
     def assert_nan_rolls_back_once(self) -> None:
-        """Make a script report NaN from now on. The job needs ``stop_on_nan``, and budget for one more user error."""
+        """Make a script report NaN from now on. The job needs ``stop_on_nan``."""
         wait_for("a checkpoint", lambda: self.get()["checkpoint_step"])
         (self.home / "work" / "nan").touch()
         assert self.wait(180)["state"] == "FAILED"

@@ -111,9 +111,10 @@ def test_fit_resumes_at_its_epoch_and_a_retry_with_other_roles_starts_before_the
     job = server.script("fits_with_servers", command=["python", "train.py", "tf_keras"], **spec)
     job.wait_step(12, 180)
     assert survive(job, "kill", 0) == ("signal", "restart_in_place", 0, "memory")
-    (job.home / "work" / "nan").touch()
-    assert (job.wait()["state"], job.items("incidents")[-1]["cause"]) == ("FAILED", "non_finite")
     assert job.steps(0) == sorted(job.steps(0))
+    wait_for("a checkpoint", lambda: (job.get()["checkpoint_step"] or 0) > 5)
+    (job.home / "work" / "nan").touch()
+    assert (job.wait(240)["state"], job.items("incidents")[-1]["cause"]) == ("FAILED", "non_finite")
 
     changes = {"set": {"roles": {"chief": 1, "worker": 2, "ps": 2}}}
     retry = Job(server, server.post(f"/jobs/{job.id}/retry", changes).raise_for_status().json()["id"])

@@ -61,6 +61,7 @@ class SimRank:
     hung: bool = False
     step_s: float = 0.5
     recent_times: StepTimes | None = None
+    nan_step: int | None = None
     paused_at: float | None = None
     exit_code: int | None = None
     signal: int | None = None
@@ -357,6 +358,7 @@ class SimAgent:
             ended_at=rank.ended_at,
             new_step_at=rank.new_step_at,
             error=rank.error,
+            nan_step=rank.nan_step,
         )
 
 

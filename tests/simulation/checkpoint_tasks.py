@@ -37,15 +37,17 @@ class Storage:
     full: set[str] = field(default_factory=set)  # jobs that cannot write
     away_until: float = 0.0  # no node can use it
     logs: StepLogs = field(default_factory=StepLogs)
+    nan_steps: dict[str, int] = field(default_factory=dict)  # by job: its newest states are NaN from this step on
 
     def found(self, job_id: str) -> tuple[CheckpointFound, ...]:
         """Newest first."""
         records = sorted(self.commits.get(job_id, {}).values(), key=lambda c: age_key(c.step, c.attempt, c.generation), reverse=True)
-        return tuple(CheckpointFound(c.url, c.step) for c in records)
+        return tuple(CheckpointFound(c.url, c.step, ruined=c.ruined, attempt=c.attempt, generation=c.generation) for c in records)
 
     def newest(self, job_id: str, before: tuple[int, int]) -> int:
-        """Highest step that was committed by generations before this (attempt, generation)."""
-        return max((c.step for c in self.commits.get(job_id, {}).values() if (c.attempt, c.generation) < before), default=0)
+        """Highest step without NaN that was committed by generations before this (attempt, generation)."""
+        good = (c for c in self.commits.get(job_id, {}).values() if not c.ruined)
+        return max((c.step for c in good if (c.attempt, c.generation) < before), default=0)
 
     def listed(self, url: str, *, expected: bool) -> dict[str, CheckpointRecord]:
         """As the Checkpoints port."""
@@ -91,7 +93,7 @@ class SimTasks:
                 if now < self.storage.away_until:
                     return Failed(task, AWAY, storage_away=True)
                 is_full = self.dice.fault(0.1) or self.spec.job_id in self.storage.full
-                return Failed(task, "storage is full") if is_full else Saved(self._commit(task, now))
+                return Failed(task, "storage is full", is_full=True) if is_full else Saved(self._commit(task, now))
             case TryRestore():
                 return RestoreTried(task, tuple(RestoreTestResult(0.1, compared=True) for _ in agents))
             case ReadBack():
@@ -106,6 +108,7 @@ class SimTasks:
         generation, step = task.generation, task.step
         url = f"{self.spec.storage_url}/{step}.{self.spec.attempt}.{generation}"
         record = CheckpointRecord(self.spec.job_id, self.spec.attempt, generation, step, url, 1, 1, self.spec.world_size, now, 0.1)
+        record = replace(record, ruined=step >= self.storage.nan_steps.get(self.spec.job_id, step + 1))
         if task.is_base:  # no list shows it
             return replace(record, url=f"{self.spec.storage_url}/{folder_name(step, self.spec.attempt, generation, is_base=True)}")
         return self.storage.commits.setdefault(self.spec.job_id, {}).setdefault(url, record)

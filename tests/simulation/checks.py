@@ -53,7 +53,9 @@ class CheckedStore:
         """Check that the job has no group, and that its resume point matches the database."""
         if self._left_of(job.id):
             raise Violation(f"a suspended job has no group: {self._left_of(job.id)} exists")
-        recorded = max((c.step for c in self._store.checkpoints(job.id, 200, None)[0]), default=None)
+        if any(not rollback.is_done for rollback in job.protection.rollbacks[-1:]):
+            return  # only its next start finds the checkpoint
+        recorded = max((c.step for c in self._store.checkpoints(job.id, 200, None)[0] if not c.ruined), default=None)
         if recorded != job.checkpoint_step:
             raise Violation(f"a reported checkpoint is recorded: {job.checkpoint_step} is reported, {recorded} is recorded")
         stored = recorded if recorded is not None or job.origin is None else job.origin.step  # that of the job which it retries
@@ -114,7 +116,14 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
     restored = storage.newest(after.id, before=(after.attempt, after.generation)) - 1  # a verification repeats one step
     if before.step is not None and (after.step is None or after.step < min(before.step, restored)):
         raise Violation(f"a step never goes back further than the newest checkpoint: {before.step} -> {after.step}")
-    if (after.best_step or 0) < (before.best_step or 0) or after.generation < before.generation or after.attempt < before.attempt:
+    if after.state is JobState.SUCCEEDED and after.id in storage.nan_steps:
+        raise Violation(f"a job with NaN weights never succeeds: {after.id}")
+    has_rolled_back = after.protection.rollbacks != before.protection.rollbacks
+    if (
+        ((after.best_step or 0) < (before.best_step or 0) and not has_rolled_back)
+        or after.generation < before.generation
+        or after.attempt < before.attempt
+    ):
         raise Violation("best step, generation and attempt only grow")
     if not set(before.failures) <= set(after.failures):  # no run is as long as its window
         raise Violation("budgets survive: a failure was forgotten")
@@ -168,6 +177,7 @@ def check_verdict(job: Job, attempts: list[Attempt], user_error: bool) -> None:
     crashes = [f for f in job.failures if f.cause in ("signal", "hang") and f.step == job.failures[-1].step]
     causes = {
         Reason.USER_ERROR: user_error,
+        Reason.NON_FINITE: len(job.protection.rollbacks) >= 2,
         Reason.NO_PROGRESS: (user_error and len(job.failures) >= 2) or (len(attempts) >= 2 and len(crashes) >= 4),
         Reason.RUN_TIMEOUT: job.spec.timeouts.run_hours is not None,
     }

@@ -191,7 +191,7 @@ class Run:
             return
         if second or again.id != child.id:
             raise Violation(f"one retry at a time: {child.id} and {again.id}")
-        stored = self.store.checkpoints(job_id, 1, None)[0]
+        stored = [checkpoint for checkpoint in self.store.checkpoints(job_id, 200, None)[0] if not checkpoint.ruined]
         if stored and (child.origin is None or child.origin.step != stored[0].step or child.origin.job_id != parent.id):
             raise Violation(f"a retry starts from the newest checkpoint: {child.origin}, not {stored[0].step}")
         if created:
@@ -214,6 +214,8 @@ class Run:
             return
         key = random.choice(keys)
         group = cluster.groups[key]
+        if int(now) % 5 == 0:  # the fault below comes on top
+            group.gets_nan()
         match random.choice(["rank", "rank", "rank", "memory", "memory", "agent", "vanish", "silent", "coordinator"]):
             case "rank":
                 how = random.choice(FAILS)

@@ -31,7 +31,7 @@ from workers.policy.actions import (
     TerminateRanks,
     Unstage,
 )
-from workers.policy.checkpoint_actions import RequestCheckpoint, Task, Unpin
+from workers.policy.checkpoint_actions import Prune, RequestCheckpoint, Task, Unpin
 from workers.policy.checkpointing import committing
 from workers.policy.group import Found, Group, Observation, SavedGroup, Stage, Stamp
 from workers.policy.locating import plan_fetches
@@ -52,6 +52,7 @@ class SimGroup:
         self.repeats_as = Verification.DIFFERS if dice.faults and self.rate > 3 else Verification.EXACT
         self.ranks_outlive_node = False
         self.flaws: dict[str | int, str] = {}  # "slow" or "crash", by node id or by rank
+        self.reports_nan = True  # False: only its checkpoints show it
         self.pause = (-1, 0)  # generation, step
         self.holds: Callable[[NodePlace], bool] = lambda place: True  # whether the database has this node for the attempt
         self.violations: list[str] = []
@@ -141,6 +142,7 @@ class SimGroup:
         after = min(self.total, before + max(1, int(seconds * self.rate)))
         stop_at = self.group.spec.stop_at or math.inf
         after = int(min(after, max(before + 1, stop_at)))
+        self._follow_nan(before, after)
         for rank in ranks:
             rank.reach(after, now)
         self.storage.logs.add(self.spec, self.agents[0].generation, after, now)
@@ -176,6 +178,29 @@ class SimGroup:
                 rank.end(now, signal=11)
                 return True
         return False
+
+    def _follow_nan(self, before: int, after: int) -> None:
+        job_id, nan_steps, restore = self.spec.job_id, self.storage.nan_steps, self.agents[0].restore
+        if restore and self.ranks[0].first_step_at is None:
+            if any(c.ruined and c.url == restore.url for c in self.storage.found(job_id)):
+                nan_steps[job_id] = restore.step
+            elif restore.reached_step < nan_steps.get(job_id, 0):
+                del nan_steps[job_id]
+            if job_id in nan_steps and self.group.is_rolling_back and restore.step >= self.group.protection.rollbacks[-1].bad_step:
+                self.violations.append(f"an abandoned state is never restored: {self.key}, {restore}")
+        if self.reports_nan and after >= nan_steps.get(job_id, math.inf):
+            for rank in self.ranks:
+                rank.nan_step = rank.nan_step or max(nan_steps[job_id], before)
+
+    def gets_nan(self) -> None:
+        """Its next step ruins the weights, but not when it is repeated."""
+        if self.ranks and all(rank.new_step_at and rank.ended_at is None for rank in self.ranks):
+            self.storage.nan_steps.setdefault(self.spec.job_id, self.ranks[0].step + 1)
+
+    def _check_prune(self, urls: tuple[str, ...]) -> None:
+        good = [c.url for c in self.storage.found(self.spec.job_id) if not c.ruined]
+        if good and good[0] in urls:
+            self.violations.append(f"the last good state is never deleted: {good[0]}")
 
     # coordinator
 
@@ -316,6 +341,7 @@ class SimGroup:
                     self._check_unpin(agent, steps)
                     agent.pinned = None if agent.pinned in steps else agent.pinned
             case _ if isinstance(action, Task):
+                self._check_prune(action.urls if isinstance(action, Prune) else ())
                 self.tasks.start(action, now)
 
     def _check_launch(self, agent: SimAgent, launch: Launch, spec: GroupSpec, now: float) -> None:

@@ -65,6 +65,8 @@ def from_board(report: RankReport, board: StatusView, await_step: int) -> RankRe
         elastic=board.elastic,
         nonfinite=tuple(board.nonfinite.items()),
         nonfinite_since=board.nonfinite_since or None,
+        finite_step=board.finite_step or None,
+        nan_step=board.nan_step or None,
     )
 
 
@@ -106,6 +108,7 @@ def urgent(report: RankReport) -> tuple[object, ...]:
         RankPhase.STEP if report.phase in _ROUTINE else report.phase,
         report.restored_at,
         report.nonfinite,
+        report.nan_step,
         report.protection,
         report.updates is None,
     )

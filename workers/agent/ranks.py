@@ -432,10 +432,12 @@ class Ranks:
         return merge_verdicts([rank.verdict for rank in self._training if rank.verdict])
 
     def metrics(self) -> dict[str, float]:
-        rank = self._ranks.get(0)
-        with contextlib.suppress(ValueError):
-            return rank.board.read().metrics if rank is not None and rank.board is not None else {}
-        return {}
+        """Return the newest metrics of the job's last and first rank, if they run here."""
+        metrics: dict[str, float] = {}
+        for rank in map(self._ranks.get, (self.spec.world_size - 1, 0)):
+            with contextlib.suppress(ValueError):
+                metrics |= rank.board.read().metrics if rank is not None and rank.board is not None else {}
+        return metrics
 
     def finished_step(self) -> int:
         """Return the newest step that a rank has finished. Any thread may call it."""

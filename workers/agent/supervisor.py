@@ -355,6 +355,7 @@ class Supervisor:
             stacks=self.ranks.evidence.stacks,
             notes=tuple(self.ranks.notes),
             jumps=tuple(self.recorder.check.warnings),
+            rise=self.recorder.rise,
             copies=self.survey.copies,
             parity=self.survey.parity,
             sketches=self.survey.sketches,
@@ -393,7 +394,7 @@ class Supervisor:
                 self.redundancy.end()
                 self.fetch.cancel()
                 self.stuck = await self.ranks.stop(generation)
-                if self.ranks.all_succeeded and self.recorder.check.pending:  # the job ends, so later warnings would reach no user
+                if self.ranks.all_succeeded:  # the job ends, so later warnings would reach no user
                     await asyncio.to_thread(self.recorder.finish_check)
                 self.files.stopped(generation)  # before the survey, which makes this node count as stopped
                 if not self.stuck:

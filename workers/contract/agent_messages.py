@@ -169,6 +169,18 @@ class StorageStatus:
 
 
 @dataclass(frozen=True)
+class LossRise:
+    """A loss has risen from ``old`` to ``new`` after ``good_step``, and was still high at ``bad_step``."""
+
+    generation: int
+    metric: str
+    good_step: int
+    bad_step: int
+    old: float
+    new: float
+
+
+@dataclass(frozen=True)
 class AgentStatus:
     """The state of a node. ``version`` grows with each change within an incarnation."""
 
@@ -194,6 +206,7 @@ class AgentStatus:
     stacks: tuple[RankStacks, ...] = ()
     notes: tuple[tuple[int, EventReason, str], ...] = ()  # events as (rank, reason, message), oldest first
     jumps: tuple[tuple[int, str], ...] = ()  # resumes at which a curve jumped, as (the generation before, message), oldest first
+    rise: LossRise | None = None  # the newest
     copies: tuple[Copy, ...] = ()  # reported as long as ``holdings``
     parity: tuple[HeldParity, ...] = ()  # the same
     sketches: tuple[SketchHeader, ...] = ()  # the same

@@ -58,6 +58,7 @@ class RestartPolicy:
     min_protection: str = "none"  # a ProtectionLevel
     keep_gb: float = 10.0
     verification: Literal["warn", "pause", "skip"] = "warn"
+    divergence: Literal["auto", "roll_back", "warn"] = "auto"
 
 
 @dataclass(frozen=True)

@@ -242,6 +242,8 @@ class RankReport:
     has_left_trainer: bool = False  # its script has no KeepStep calls, so it cannot announce the work that follows
     is_unasked: bool = False  # a trainer's callback has joined the job, and not the script
     updates: CountedUpdates | None = None  # only for rank 0, while it reports no steps
+    finite_step: int | None = None  # the newest at which a sample of its weights was sound
+    nan_step: int | None = None  # the first at which it was NaN
 
     @property
     def has_stepped_down(self) -> bool:
@@ -424,7 +426,7 @@ class GroupReport:
     best_step: int | None = None
     counted_step: int | None = None  # see ``Group``
     longest_pause: float = 0.0  # longest harmless time between two steps, seconds
-    metrics: Annotated[dict[ShortText, Metric], _RECORDS] = field(default_factory=dict)  # newest metrics of rank 0
+    metrics: Annotated[dict[ShortText, Metric], _RECORDS] = field(default_factory=dict)  # newest metrics of the first and the last rank
     failures: Annotated[tuple[Failure, ...], Limits(10_000)] = ()
     incidents: Annotated[tuple[Incident, ...], Limits(200)] = ()
     events: Annotated[tuple[GroupEvent, ...], _RECORDS] = ()

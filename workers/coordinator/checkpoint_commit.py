@@ -114,7 +114,13 @@ class Committer:
             what = "stopped responding" if isinstance(error, _AgentSilent) else "died"
             return Failed(task, f"KeepStep's agent on a node {what} during the write", agent_died=True)
         url = self.spec.storage_url
-        return Failed(task, _failure_text(error, url), unwanted=isinstance(error, Abandoned), storage_away=_is_from_storage(error, url))
+        return Failed(
+            task,
+            _failure_text(error, url),
+            unwanted=isinstance(error, Abandoned),
+            is_full=isinstance(error, StorageFull),
+            storage_away=_is_from_storage(error, url),
+        )
 
     async def _tidy(self, task: SaveCheckpoint, given_up: _Commit) -> None:
         """Remove the files of an abandoned write once no thread uses them."""

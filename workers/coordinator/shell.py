@@ -167,7 +167,7 @@ class Shell:
         listed = (*(ranks or group.ranks), *group.serving) if not stored or self._reports_ranks(phase, now) else ()
         if group.spec.processes > RANKS_PER_SECOND:  # the server does not use these megabytes
             listed = tuple(replace(r, tail="") if r.tail else r for r in listed)
-        first = seen.agents[0].status if seen.agents else None
+        statuses = [agent.status for agent in (*seen.agents[-1:], *seen.agents[:1]) if agent.status]
         return GroupReport(
             job_id=group.spec.job_id,
             attempt=group.spec.attempt,
@@ -182,7 +182,7 @@ class Shell:
             best_step=group.best_step,
             counted_step=group.counted_step,
             longest_pause=group.longest_pause,
-            metrics=first.metrics if first else {},
+            metrics={name: value for status in statuses for name, value in status.metrics.items()},
             failures=group.failures,
             incidents=group.incidents,
             events=group.events,

@@ -3,6 +3,7 @@
 - Segments are ordered by these three numbers. Each replaces everything that earlier ones hold from its first step on. So repeated steps
   appear once, a rollback removes the abandoned steps, and a stale writer cannot change what a newer one wrote.
 - Beyond MAX_SEGMENTS, the oldest are merged into buckets. The ``.merged`` file is named after the last of them, and hides all before it.
+- These are rank 0's. The last rank has its own in ``metrics/last``.
 """
 
 from __future__ import annotations
@@ -49,8 +50,9 @@ class History:
 
     ``before``: (attempt, generation). Read the history as it was when that generation began."""
 
-    def __init__(self, storage_url: str, before: tuple[int, int] | None = None) -> None:
-        self._folder, self._before = open_folder(storage_url).child("metrics"), before
+    def __init__(self, storage_url: str, before: tuple[int, int] | None = None, is_last_rank: bool = False) -> None:
+        folder = open_folder(storage_url).child("metrics")
+        self._folder, self._before = folder.child("last") if is_last_rank else folder, before
 
     def write(self, attempt: int, generation: int, first_step: int, metrics: Mapping[str, Series]) -> None:
         """Create or replace a segment. An empty one only removes steps of earlier generations, so it is not needed without them."""
@@ -132,6 +134,34 @@ class History:
 
     def _summary(self, span: _Span) -> Contents:
         return (_summary if span.growing else _cached_summary)(self._folder.url, span)
+
+
+class JobHistory:
+    """Reads like a ``History``. Each curve comes from rank 0, or from the last rank if rank 0 lacks it."""
+
+    def __init__(self, storage_url: str) -> None:
+        self._first, self._last = History(storage_url), History(storage_url, is_last_rank=True)
+
+    def names(self) -> list[str]:
+        return sorted({*self._first.names(), *self._last.names()})[:MAX_NAMES]
+
+    def overview(self, names: Collection[str], first: int, last: int, points: int) -> dict[str, Series]:
+        found = self._first.overview(names, first, last, points)
+        if (not names or len(found) < len(names)) and (others := self._list_others(names)):
+            found |= self._last.overview(others, first, last, points)
+        return dict(sorted(found.items()))
+
+    def page(self, names: Collection[str], first: int) -> tuple[dict[str, Series], int | None]:
+        pages = [self._first.page(names, first)]
+        if others := self._list_others(names):
+            pages.append(self._last.page(others, first))
+        following = min((step for _, step in pages if step is not None), default=None)
+        last = MAX_STEP if following is None else following - 1
+        return {name: part for found, _ in pages for name, series in found.items() if len(part := between(series, first, last))}, following
+
+    def _list_others(self, names: Collection[str]) -> set[str]:
+        others = {name for name in self._last.names() if not names or name in names}
+        return others and others.difference(self._first.names())
 
 
 def _place(file: File) -> tuple[int, int, int, bool]:

@@ -54,7 +54,7 @@ def find_jumps(old: Mapping[str, Series], new: Mapping[str, Series], resume: Res
     ``old``: what earlier generations reported, including the steps that were lost. It may leave out the middle of a long job."""
     stage, jumps = _stages(new, np.array([resume.step + 1.0]))[0], []
     for name in filter(is_loss, new):
-        earlier, after = _in_stage(old, name, stage), _in_stage(new, name, stage)[: WINDOWS[-1]]
+        earlier, after = in_stage(old, name, stage), in_stage(new, name, stage)[: WINDOWS[-1]]
         before, lost = np.split(earlier, [earlier[:, STEP].searchsorted(resume.step, side="right")])
         if not np.isfinite(np.concatenate([before[-FEW:], lost, after])[:, MEAN]).all():
             continue  # NaN has its own event, and a script may change its course after a rollback
@@ -68,7 +68,7 @@ def _stages(metrics: Mapping[str, Series], steps: Values) -> Values:
     return np.append(1.0, marks[:, MEAN])[marks[:, STEP].searchsorted(steps, side="right")]
 
 
-def _in_stage(metrics: Mapping[str, Series], name: str, stage: float) -> Series:
+def in_stage(metrics: Mapping[str, Series], name: str, stage: float) -> Series:
     series = metrics.get(name, EMPTY)
     return series.compress((series[:, COUNT] == 1) & (_stages(metrics, series[:, STEP]) == stage), axis=0)
 

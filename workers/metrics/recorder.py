@@ -32,10 +32,13 @@ from keepstep.rank.metric_buffer import (
     VALUE,
     VALUES_AT,
 )
+from workers.contract.agent_messages import LossRise
 from workers.metrics.history import History
-from workers.metrics.resume_check import ResumeCheck
+from workers.metrics.jumps import STAGE, is_loss
+from workers.metrics.resume_check import ResumeCheck, read_around
+from workers.metrics.rises import MAX_LOSSES, RiseWatch
 from workers.metrics.segment import LATEST, MAX_POINTS
-from workers.metrics.series import Series, from_values
+from workers.metrics.series import Series, between, from_values
 
 _log = logging.getLogger(__name__)
 FLUSH_S = 1.0
@@ -47,7 +50,9 @@ CHECK_S = 2.0  # for the check of a resume that came just before the job's end
 class _Buffer:
     """The agent's side of a metric buffer. It does not map the file, because a script that truncates it would crash the agent."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, is_last_rank: bool) -> None:
+        self.is_last_rank = is_last_rank
+        self.watch: RiseWatch | None = None
         self.path, self.file = path, os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK)
         self.stored = -1  # how many of its values are in storage; -1 before the first flush
 
@@ -79,8 +84,9 @@ class MetricRecorder:
         self._require_mounted = require_mounted
         self._shm, self._url, self._attempt, self._mask = shm, storage_url, attempt, mask
         self.check = ResumeCheck()
+        self.rise: LossRise | None = None  # the newest
         self._waiting: list[threading.Event] = []  # for the next flush
-        self._buffers: dict[int, _Buffer] = {}  # by generation
+        self._buffers: dict[tuple[int, bool], _Buffer] = {}  # by generation, and whether it is the last rank's
         self._lock = threading.Lock()  # for ``_buffers`` and ``_waiting``; never held while we use storage
         self._wake = threading.Event()
         self._deadline = 0.0  # set by ``close``
@@ -146,19 +152,20 @@ class MetricRecorder:
             if generation < buffers[-1][0]:
                 with self._lock:
                     buffer.path.unlink(missing_ok=True)
-                    os.close(self._buffers.pop(generation).file)
+                    os.close(self._buffers.pop((generation, buffer.is_last_rank)).file)
         self.check.compare(newest=buffers[-1][0] if buffers else 0)
-        if began:
-            History(self._url).compact()
+        for is_last_rank in {buffer.is_last_rank for _, buffer in buffers if began}:
+            History(self._url, is_last_rank=is_last_rank).compact()
         return began
 
     def _open_buffers(self) -> list[tuple[int, _Buffer]]:
         with self._lock:
             for name in glob.glob(NodeFiles(self._shm).metrics("*").name, root_dir=self._shm):
                 with contextlib.suppress(OSError, ValueError):
-                    if (generation := int(name.partition("-")[2])) not in self._buffers:
-                        self._buffers[generation] = _Buffer(self._shm / name)
-            return sorted(self._buffers.items())
+                    generation, is_last_rank = int(name.split("-")[1]), name.endswith("-last")
+                    if (generation, is_last_rank) not in self._buffers:
+                        self._buffers[generation, is_last_rank] = _Buffer(self._shm / name, is_last_rank)
+            return [(generation, buffer) for (generation, _), buffer in sorted(self._buffers.items())]
 
     def _store_segment(self, generation: int, buffer: _Buffer) -> bool:
         """Write the buffer's oldest segment if it has changed. Returns whether another one follows."""
@@ -171,12 +178,24 @@ class MetricRecorder:
         names = [self._mask(name).encode()[:MAX_NAME_BYTES].decode(errors="ignore") for name in buffer.names(buffer.header()[NAMES])]
         start, metrics = int(values[0, 0]) if freed else first_step, _by_name(names, values)
         self._require_mounted()
-        History(self._url).write(self._attempt, generation, start, metrics)
-        self.check.add(generation, start, metrics)
+        History(self._url, is_last_rank=buffer.is_last_rank).write(self._attempt, generation, start, metrics)
+        if not buffer.is_last_rank:
+            self.check.add(generation, start, metrics)
+        if losses := [*filter(is_loss, metrics)][:MAX_LOSSES]:
+            buffer.watch = buffer.watch or self._begin_watch(generation, buffer.is_last_rank, {*losses, STAGE}, first_step)
+            self.rise = buffer.watch.add(metrics) or self.rise
         buffer.stored = freed + len(values)
         if full:
             buffer.free(buffer.stored)
         return full
+
+    def _begin_watch(self, generation: int, is_last_rank: bool, names: set[str], first_step: int) -> RiseWatch:
+        """Return a watch that knows the losses from before a restart."""
+        watch, history = RiseWatch(generation), History(self._url, (self._attempt, generation), is_last_rank)
+        if first_step > 1 and (starts := history.starts()):
+            earlier = read_around(history, names, min(starts.values()), first_step - 1)
+            watch.add({name: between(series, 0, first_step - 1) for name, series in earlier.items()})
+        return watch
 
 
 def _by_name(names: list[str], values: NDArray[np.float64]) -> dict[str, Series]:

@@ -78,12 +78,12 @@ class ResumeCheck:
         if not starts:  # a retry has a history of its own, and may train with other settings
             return []
         if names := pending.new.keys() - pending.old.keys():
-            pending.old |= _read(history, names, min(starts.values()), pending.step)
+            pending.old |= read_around(history, names, min(starts.values()), pending.step)
         earlier = [first - 1 for first in starts.values() if first > min(starts.values())]
         return find_jumps(pending.old, pending.new, Resume(pending.step, earlier))
 
 
-def _read(history: History, names: set[str], first: int, resumed: int) -> dict[str, Series]:
+def read_around(history: History, names: set[str], first: int, resumed: int) -> dict[str, Series]:
     """Return the values of the job's first steps, and those around the resume."""
     border = max(first, resumed - PAST_STEPS)
     ranges = ((first, min(first + START_STEPS, border) - 1), (border, resumed + NEW_STEPS))

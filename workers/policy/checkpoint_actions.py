@@ -77,6 +77,7 @@ class Failed:
     agent_died: bool = False
     unusable: bool = False
     storage_away: bool = False  # it gave an error, hung, was full or was not mounted
+    is_full: bool = False  # storage has no room, or the quota is used up
 
 
 @dataclass(frozen=True)
@@ -132,4 +133,5 @@ class CheckpointState:
     last_problem: str | None = None  # why the final state is not in storage
     last_unusable: tuple[int, ...] = ()  # steps that could not become the final checkpoint, newest first
     last_tries: int = 0  # failed writes of the final checkpoint
+    full_at: tuple[float, ...] = ()  # the last two times at which storage was full
     base_generation: int = -1  # the newest one that has tried to write a base checkpoint

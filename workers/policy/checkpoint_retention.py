@@ -1,7 +1,8 @@
 """PURE: decides which old checkpoints to remove.
 
 Always kept: the newest verified checkpoint and all newer ones, at least two undamaged ones, and those in use. Nothing is removed before
-one is verified. If resumes have differed, the states from before the first and the newest of them stay too.
+one is verified. If resumes have differed, the states from before the first and the newest of them stay too. So do a few older
+checkpoints at growing distances, and the last good ones before alarms.
 """
 
 from __future__ import annotations
@@ -12,18 +13,53 @@ from workers.contract.agent_messages import CheckpointFound, Unfit
 from workers.policy.group import Group
 
 KEEP_AT_LEAST = 2
+OLDER = (4, 1, 0)  # checkpoints beside ``keep_last``, by how often storage was full
+FULL_S = 6 * 3600.0  # for this long after the last time
 
 
-def to_prune(group: Group, newest: str, found: Sequence[CheckpointFound], kept_steps: Collection[int] = ()) -> tuple[str, ...]:
+def count_older(group: Group, now: float) -> int:
+    """Return how many older checkpoints storage can afford."""
+    return OLDER[sum(now - at < FULL_S for at in group.checkpointing.full_at)]
+
+
+def to_prune(
+    group: Group, newest: str, found: Sequence[CheckpointFound], kept_steps: Collection[int] = (), older: int = OLDER[0]
+) -> tuple[str, ...]:
     """Return the URLs to remove after ``newest`` was verified. ``found``: all in storage, newest first."""
+    abandoned = [c.url for c in found if group.has_abandoned(c)]
+    if newest in abandoned:
+        return ()
+    found = [c for c in found if not group.has_abandoned(c)]
     damaged = group.damaged | {c.url for c in found if c.problem is not None and c.problem.why is Unfit.DAMAGED}
     restoring = None if group.training or group.restore is None else group.restore.url  # training ranks no longer need it
-    finite = next((c.url for c in found if c.problem is None and c.finite), None)  # for a rollback
-    in_use = {restoring, finite, *_find_kept(found, {*kept_steps, group.kept_step})}
+    ways_back = _find_ways_back(group, [c for c in found if c.manifest and c.url not in damaged], older)
+    in_use = {restoring, *ways_back, *_find_kept(found, {*kept_steps, group.kept_step})}
     removed = to_remove([c.url for c in found if c.manifest], group.spec.checkpoint.keep_last, {newest}, in_use, damaged)
     # Older folders without a manifest are left from an interrupted write or removal.
     behind = next((index for index, c in enumerate(found) if c.url == newest), len(found))
-    return (*removed, *(c.url for c in found[behind:] if not c.manifest and c.url not in in_use))
+    return (*abandoned, *removed, *(c.url for c in found[behind:] if not c.manifest and c.url not in in_use))
+
+
+def _find_ways_back(group: Group, sound: Sequence[CheckpointFound], older: int) -> set[str]:
+    """Return the URLs that a rollback or the user may need. If all are ruined, they hold NaN on purpose."""
+    good = [c for c in sound if not c.ruined] or sound
+    last = max(KEEP_AT_LEAST, group.spec.checkpoint.keep_last)
+    kept = [*thin_out(good, last, older), *[c for c in good if c.finite and c.problem is None][:1]]
+    for step in group.protection.good_steps:
+        kept += [c for c in good if c.step <= step][:1]
+    return {c.url for c in kept}
+
+
+def thin_out(newest_first: Sequence[CheckpointFound], last: int, older: int) -> list[CheckpointFound]:
+    """Return the ``last`` newest checkpoints and ``older`` more, whose distances from the newest grow by similar factors.
+
+    It drops the one whose neighbors are closest, so each has time to grow old. Step 0 counts as the oldest neighbor."""
+    kept = list(newest_first)
+    while len(kept) > last + older:
+        distances = [max(1, kept[0].step - step) for step in (*(c.step for c in kept), 0)]
+        gaps = {index: distances[index + 1] / distances[index - 1] for index in range(last, len(kept))}
+        del kept[min(gaps, key=gaps.__getitem__)]
+    return kept
 
 
 def _find_kept(newest_first: Sequence[CheckpointFound], steps: Collection[int | None]) -> list[str]:

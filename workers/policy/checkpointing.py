@@ -32,7 +32,7 @@ from workers.policy.checkpoint_actions import (
     TryRestore,
     Unpin,
 )
-from workers.policy.checkpoint_retention import to_prune
+from workers.policy.checkpoint_retention import count_older, to_prune
 from workers.policy.checkpoint_schedule import common_pin, has_restart_cost_checkpoint, pause, step_to_ask, storage_pause
 from workers.policy.group import KEPT_RECORDS, Group, Observation, Stage
 from workers.policy.repeating import has_hold_cost_checkpoint, is_only_held
@@ -113,7 +113,7 @@ def next_check(group: Group) -> ReadBack | None:
 
 
 def _newest(group: Group) -> CheckpointRecord | None:
-    return group.checkpoints[-1] if group.checkpoints else None
+    return next((c for c in group.checkpoints[-1:] if not group.has_abandoned(c)), None)
 
 
 def _unpin(steps: set[int]) -> tuple[Unpin, ...]:
@@ -139,6 +139,8 @@ def take_results(group: Group, seen: Observation, now: float) -> Follow:
                 group, more = _take_read(group, result, now)
             case Pruned():
                 group, more = _take_pruned(group, result, now), ()
+            case Failed(is_full=True) if count_older(group, now):
+                group, more = _make_room(_take_failure(group, result, now), now)
             case Failed():
                 group, more = _take_failure(group, result, now), ()
         follow += more
@@ -194,8 +196,18 @@ def _take_read(group: Group, result: BytesRead, now: float) -> Follow:
         group = group.say(now, EventReason.CHECKPOINT_UNVERIFIED, f"a drill damaged {url}, but reading it back found no error")
     if drilled:
         return group, ()
-    urls = to_prune(group, url, result.found, result.kept_steps) if damage is None else ()
+    urls = to_prune(group, url, result.found, result.kept_steps, count_older(group, now)) if damage is None else ()
     return _note(group, read_back=url), (Prune(urls),) if urls else ()
+
+
+def _make_room(group: Group, now: float) -> Follow:
+    """Give up older checkpoints for the next one. As always, retention first reads the newest one back."""
+    newest = _newest(group)
+    url = newest.url if newest else group.restore and group.restore.url
+    if not url or group.checkpointing.restores is False:
+        return group, ()
+    group = _note(group, full_at=(*group.checkpointing.full_at[-1:], now))
+    return group, (ReadBack(url),)
 
 
 def _take_pruned(group: Group, result: Pruned, now: float) -> Group:

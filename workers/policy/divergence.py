@@ -1,19 +1,108 @@
-"""PURE: decides what follows when a training goes wrong."""
+"""PURE: decides what follows when the weights become NaN, or the loss stays far above its earlier level."""
 
 from __future__ import annotations
 
-from keepstep.reasons import Reason
-from workers.contract.messages import RankReport
-from workers.policy.group import Decision, Group
-from workers.policy.rollback import has_tried, roll_back, stop_ruined
-from workers.policy.verdict import judge_metrics
+from dataclasses import dataclass, replace
+
+from keepstep.reasons import EventReason, Reason
+from workers.contract.agent_messages import LossRise
+from workers.contract.messages import FailureClass, RankReport
+from workers.policy.causes import Cause
+from workers.policy.group import Group, Observation, Stage, Turn
+from workers.policy.rollback import abandon, has_tried, keep_good, roll_back, stop_ruined
+from workers.policy.verdict import Verdict
+
+_MAY_RESTART = (Stage.TRAINING, Stage.FINISHING)
+_HAS_CHOSEN = (Stage.STAGING, Stage.LAUNCHING, Stage.CLOSING, Stage.ENDED)  # its next state, or its outcome
 
 
-def handle_nan(group: Group, ranks: tuple[RankReport, ...], now: float) -> Decision | None:
-    verdict = judge_metrics(ranks) if group.spec.restart.stop_on_nan else None
-    if verdict is None:
+@dataclass(frozen=True)
+class _NanFinding:
+    step: int
+    rank: int | None
+    evidence: str
+    lag: int = 0  # steps by which the weights may have been NaN earlier
+
+
+def handle_divergence(group: Group, seen: Observation, now: float) -> Turn | None:
+    """Return what follows from new evidence. None: there is none. A study's trial reports NaN as its result."""
+    abandoned = max((rollback.generation for rollback in group.protection.rollbacks), default=-1)
+    if group.generation <= abandoned or group.spec.trial or group.stage in _HAS_CHOSEN:
         return None
-    step = min(rank.nonfinite_since for rank in ranks if rank.nonfinite_since)
-    if has_tried(group, verdict.cause, step):
-        return stop_ruined(group, now, verdict, step - 1, Reason.NON_FINITE, "a rollback has not helped")
-    return roll_back(group, now, verdict, step - 2, step)
+    ranks = [rank for rank in group.ranks if rank.generation == group.generation]
+    nan = _find_in_samples(ranks) or _find_in_checkpoint(group, ranks) or _find_in_metrics(group, ranks)
+    if nan and group.nan_generation != group.generation:
+        return _handle_nan(group, nan, now)
+    for rise in (agent.status.rise for agent in seen.agents if agent.status):
+        if rise and rise.generation > abandoned and (rise.generation, rise.good_step) > group.last_rise:
+            return _handle_rise(group, rise, now)
+    return None
+
+
+def _find_in_samples(ranks: list[RankReport]) -> _NanFinding | None:
+    step, rank = min(((rank.nan_step, rank.rank) for rank in ranks if rank.nan_step), default=(0, 0))
+    return _NanFinding(step, rank, f"the weights of rank {rank} have been NaN since step {step} at the latest") if step else None
+
+
+def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
+    """A large buffer may hold NaN on purpose, so a ruined checkpoint needs two of three more signs."""
+    if not ranks or not group.checkpoints:
+        return None
+    newest = group.checkpoints[-1]
+    if not newest.ruined or newest.generation != group.generation:
+        return None
+    is_unsampled = all((rank.finite_step or 0) < newest.step for rank in ranks)
+    was_clean = any(not checkpoint.ruined for checkpoint in group.checkpoints)
+    if is_unsampled + was_clean + (not newest.finite) < 2:
+        return None
+    return _NanFinding(newest.step, None, f"the saved arrays have been NaN since step {newest.step} at the latest")
+
+
+def _find_in_metrics(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
+    first = min((rank for rank in ranks if rank.nonfinite_since), key=lambda rank: rank.nonfinite_since or 0, default=None)
+    if not group.spec.restart.stop_on_nan or first is None or first.nonfinite_since is None:
+        return None
+    names = ", ".join(name for name, _ in first.nonfinite)
+    evidence = f"rank {first.rank} has reported NaN or infinite values of {names} since step {first.nonfinite_since}"
+    return _NanFinding(first.nonfinite_since, first.rank, evidence, lag=1)  # a loss comes from the weights of the step before
+
+
+def _has_snapshots(group: Group) -> bool:
+    return any(rank.restored_at and not rank.has_stepped_down for rank in group.ranks)
+
+
+def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Turn:
+    verdict = Verdict(FailureClass.USER, Cause.NON_FINITE, nan.rank, nan.evidence, Cause.NON_FINITE.value, now)
+    good_step = nan.step - 1 - nan.lag
+    if group.spec.restart.divergence == "warn" and not group.spec.restart.stop_on_nan:
+        group = keep_good(replace(group, nan_generation=group.generation), good_step)
+        return group.say(now, EventReason.DIVERGED, f"{nan.evidence}. The job goes on, because it has `restart.divergence: warn`", nan.rank)
+    if group.stage not in _MAY_RESTART:
+        group = group.say(now, EventReason.DIVERGED, f"{nan.evidence}. The next start goes back to an earlier checkpoint", nan.rank)
+        return abandon(group, verdict.cause, good_step, nan.step)
+    if not _has_snapshots(group):
+        return stop_ruined(group, now, verdict, good_step, Reason.NON_FINITE, "KeepStep has no snapshots of it, so it cannot roll back")
+    if has_tried(group, verdict.cause, nan.step):
+        why = "a rollback has not helped. Check that step's data and the learning rate, or allow NaN with restart.divergence=warn"
+        return stop_ruined(group, now, verdict, nan.step - 1, Reason.NON_FINITE, why)
+    text = f"{nan.evidence}. KeepStep goes back to an earlier checkpoint and tries once more. If the NaN returns, the job stops"
+    return roll_back(group.say(now, EventReason.DIVERGED, text, nan.rank), now, verdict, good_step, nan.step)
+
+
+def _handle_rise(group: Group, rise: LossRise, now: float) -> Turn:
+    group = replace(group, last_rise=(rise.generation, max(rise.bad_step, rise.good_step)))
+    evidence = f"`{rise.metric}` rose from {rise.old:.4g} to {rise.new:.4g} after step {rise.good_step}, and has stayed high"
+    if not _has_snapshots(group):
+        return group.say(now, EventReason.DIVERGED, f"{evidence}. KeepStep has no checkpoints of this job, so keep one of your own")
+    if has_tried(group, Cause.LOSS_RISE, rise.good_step):
+        evidence += ". A rollback has not helped"
+    elif group.spec.restart.divergence == "roll_back" and group.stage in _MAY_RESTART:
+        group = group.say(now, EventReason.DIVERGED, f"{evidence}. KeepStep goes back to an earlier checkpoint and tries once more")
+        verdict = Verdict(FailureClass.USER, Cause.LOSS_RISE, None, evidence, Cause.LOSS_RISE.value, now)
+        return roll_back(group, now, verdict, rise.good_step, rise.bad_step)
+    job = group.spec.job_id
+    text = (
+        f"{evidence}. The job goes on, and keeps its last checkpoint from before, if it has one: see `keepstep checkpoints {job}`. "
+        f"To go back there, end the job, and run `keepstep retry {job} --step STEP` with other settings"
+    )
+    return keep_good(group, rise.good_step).say(now, EventReason.DIVERGED, text)

@@ -226,6 +226,8 @@ class Group:
     recovery: Recovery | None = None
     first_restore: FirstRestore | None = None
     nonfinite: tuple[str, ...] = ()  # metrics of this generation that an event reported as NaN or infinite
+    nan_generation: int = -1  # the newest one that trains on after a warning about its weights
+    last_rise: tuple[int, int] = (-1, 0)  # (generation, step) up to which a rise of the loss was reported
     stacks_asked_at: float | None = None  # when the stacks of silent ranks were requested
     doubts: tuple[str, ...] = ()  # reasons of this attempt's warnings about every resume
     pauses: tuple[str, ...] = ()  # places whose long pauses were reported

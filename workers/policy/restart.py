@@ -16,7 +16,7 @@ from workers.policy.accounting import keep_books, set_preparing
 from workers.policy.actions import Action, Launch, Release, TerminateRanks, Unstage
 from workers.policy.checkpointing import take_results, tend
 from workers.policy.counted_steps import follow_reporting, remember_counted
-from workers.policy.divergence import handle_nan
+from workers.policy.divergence import handle_divergence
 from workers.policy.ending import closing, end, end_idle, ended, finish, lose_group, saving
 from workers.policy.failing import (
     LAUNCH_S,
@@ -98,6 +98,8 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
         and not _end_must_wait(group, seen, now)
     ):
         group = replace(group, end=seen.end)
+    if (diverged := handle_divergence(group, seen, now)) is not None:
+        return diverged
     if group.end is not None and (group.stage in _ENDS_AT_ONCE or ranks_wait(group, seen)):
         group = end_idle(group, now)
     if group.roster.vacates and group.stage in _BETWEEN_GENERATIONS and not group.roster.untried:  # else its state is on the way
@@ -139,6 +141,7 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
     if (switched := follow_reporting(group, ranks)) is not group:
         group, ranks = switched, ranks_of(switched, seen)
     group = remember_start(finish_rollback(replace(group, ranks=ranks)), now)
+    group = report_nonfinite(group, ranks, now)
     steps = [r.step for r in ranks if r.step and not r.counted]
     best = max([*steps, group.best_step or 0]) or None
     longest = max([group.longest_pause, *(r.longest_pause for r in ranks if r.longest_pause is not None)])
@@ -236,10 +239,7 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
 
 
 def _watch(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Turn:
-    """Check the metrics and the progress of running ranks, and move them if better nodes are ready."""
-    group = report_nonfinite(group, ranks, now)
-    if (ruined := handle_nan(group, ranks, now)) is not None:
-        return ruined
+    """Check the progress of running ranks, and move them if better nodes are ready."""
     hang = check_hang(group, seen, ranks, now)
     if hang.verdict is not None:
         if (excused := blame_storage(group, seen, now, hang.verdict)) is not None:

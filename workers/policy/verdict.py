@@ -130,18 +130,6 @@ def only_secondary(ranks: Sequence[RankReport]) -> bool:
     return bool(failures) and bool(running) and all(secondary(r) for r in failures) and not any(r.exit_code == 0 for r in ranks)
 
 
-def judge_metrics(ranks: Sequence[RankReport]) -> Verdict | None:
-    """Return a verdict if metrics stayed NaN or infinite. For jobs with ``stop_on_nan``."""
-    bad = [r for r in ranks if r.nonfinite_since is not None]
-    if not bad:
-        return None
-    first = min(bad, key=lambda r: (r.nonfinite_since or 0, r.rank))
-    names = ", ".join(name for name, _ in first.nonfinite)
-    evidence = f"rank {first.rank} has reported NaN or infinite values of {names} since step {first.nonfinite_since}"
-    signature = f"non_finite {names} step {first.nonfinite_since}"
-    return Verdict(FailureClass.USER, Cause.NON_FINITE, first.rank, evidence, signature, first.step_at or 0.0)
-
-
 def judge_success(ranks: Sequence[RankReport], steps: int | None, missing: Sequence[str], now: float) -> Verdict | None:
     """Check ``success`` after all ranks exited with code 0. ``steps``: required of each rank; ``missing``: files that no node has."""
     behind = [r for r in ranks if steps is not None and max(r.step or 0, r.restored or 0) < steps]

@@ -60,6 +60,8 @@ def report_nonfinite(group: Group, ranks: tuple[RankReport, ...], now: float) ->
         for name, step in rank.nonfinite:
             if name not in group.nonfinite:
                 text = f"metric {name} on rank {rank.rank} became NaN or infinite at step {step}"
+                if not rank.restored_at and not group.spec.restart.stop_on_nan:
+                    text += ". Without snapshots, KeepStep cannot check the weights. Set restart.stop_on_nan to end such a job"
                 group = replace(group, nonfinite=(*group.nonfinite, name)).say(now, Reason.NON_FINITE, text, rank.rank)
     return group
 

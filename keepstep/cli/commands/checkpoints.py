@@ -110,7 +110,7 @@ def _condition(checkpoint: Checkpoint) -> str:
         return f"damaged: {checkpoint['problem']}"
     read = "not verified yet" if checkpoint["verified_at"] is None else f"verified {show.when(checkpoint['verified_at'])}"
     if checkpoint["ruined"]:
-        return f"{read}, ruined by NaN"
+        return f"{read}, ruined by NaN or rolled back"
     return read if checkpoint["finite"] else f"{read}, with NaN or infinite metrics"
 
 

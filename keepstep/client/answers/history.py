@@ -82,7 +82,7 @@ MetricPoint = tuple[int, str, float | None, float | None, float | None]  # step,
 
 
 class Metric(TypedDict):
-    """The history of one metric, as rank 0 reported it."""
+    """The history of one metric, as rank 0 reported it, or else the last rank."""
 
     name: str
     """The name that the script passed to `run.step`."""
@@ -113,7 +113,7 @@ class Checkpoint(TypedDict):
     finite: bool
     """false if metrics were NaN or infinite in the last three reports before this checkpoint."""
     ruined: bool
-    """true if NaN has spread through the saved arrays. A retry skips it, unless you name its step."""
+    """true if NaN has spread through the saved arrays, or a rollback has abandoned it. A retry skips it, unless you name its step."""
 
 
 class File(TypedDict):

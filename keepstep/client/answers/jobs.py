@@ -141,7 +141,7 @@ class Job(TypedDict):
     steps_per_second: float | None
     """Speed of recent steps, without pauses and restarts. null unless the job is training and has made a few steps."""
     metrics: dict[str, float | str]
-    """Latest metrics from rank 0. NaN and infinity are strings."""
+    """Latest metrics from rank 0 and the last rank. NaN and infinity are strings."""
     restarts: int
     """How often the ranks were restarted, over all attempts."""
     budgets: dict[FailureClass, Budget]

@@ -37,6 +37,12 @@ def parts(storage: Path) -> list[str]:
     return [str(p) for p in storage.rglob("*.part")]
 
 
+@pytest.fixture(autouse=True)
+def keep_only_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These tests need to know which checkpoint goes next. ``test_retention.py`` covers the older ones."""
+    monkeypatch.setattr("workers.policy.checkpoint_retention.OLDER", (0, 0, 0))
+
+
 def test_a_checkpoint_is_committed_tried_and_checked(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path, nodes=2, every_steps=20, keep_last=2)) as group:

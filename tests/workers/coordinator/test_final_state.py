@@ -20,33 +20,30 @@ TYPO = """
 import numpy as np
 import keepstep
 run = keepstep.start()
-state = run.restore(state={{"w": np.zeros(5000), "scores": np.full(10, np.nan)}}).state
+state = run.restore(state={"w": np.zeros(5000), "scores": np.full(10, np.nan)}).state
 while True:
     if run.steps == 13:
         raise KeyError("lable")
-    state = state | {{"w": state["w"] + ({last_update} if run.steps == 12 else 1)}}
+    state = state | {"w": state["w"] + 1}
     run.step(state=state, best=float("inf"))
 """
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("last_update", "ruined"), [("1", False), ("np.nan", True)])
-def test_an_error_in_the_script_leaves_a_checkpoint_of_the_last_step(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, last_update: str, ruined: bool
-) -> None:
+def test_an_error_in_the_script_leaves_a_checkpoint_of_the_last_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither the infinite metric nor the small array of NaN says anything about the weights."""
 
     async def run() -> GroupReport:
-        async with coordinated(led_spec(tmp_path), monkeypatch, TYPO.format(last_update=last_update)) as group:
+        async with coordinated(led_spec(tmp_path), monkeypatch, TYPO) as group:
             await group.until(lambda: group.coordinator.group.stage is Stage.ENDED)
             return await group.coordinator.report()
 
     report = asyncio.run(run())
     (checkpoint,) = report.checkpoints
     assert (report.outcome, report.reason, report.unsaved) == (Outcome.FAILED, "UserError", None)
-    assert (checkpoint.step, checkpoint.ruined) == (13, ruined)
+    assert (checkpoint.step, checkpoint.ruined) == (13, False)
     (weights,) = (array for file in Path(checkpoint.url).glob("*.safetensors") for array in load_file(file).values() if array.size == 5000)
-    np.testing.assert_array_equal(weights, np.full(5000, np.nan if ruined else 13.0))
+    np.testing.assert_array_equal(weights, np.full(5000, 13.0))
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32", "float16", "bfloat16"])

@@ -84,5 +84,5 @@ def test_no_step_is_repeated_with_another_number_of_ranks() -> None:
 def test_retention_keeps_the_first_and_the_newest_kept_step(kept_step: int | None, earlier: tuple[int, ...], kept: list[str]) -> None:
     urls = ["70", "60", "50", "40", "30", "20 again", "20", "10"]
     found = [CheckpointFound(url, int(url[:2])) for url in urls]
-    removed = to_prune(replace(SAVED, kept_step=kept_step), "70", found, earlier)
+    removed = to_prune(replace(SAVED, kept_step=kept_step), "70", found, earlier, older=0)
     assert [url for url in urls if url not in removed] == ["70", "60", "50", *kept]

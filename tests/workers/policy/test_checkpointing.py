@@ -151,7 +151,8 @@ def trial(**changes: Any) -> RestoreTried:
 
 
 LISTED = tuple(found(step) for step in (40, 30, 20, 10))
-OLD = Prune((found(10).url,))
+EIGHT = (*LISTED, *map(found, (9, 8, 7, 6)))
+OLD = Prune((found(7).url,))
 
 
 @pytest.mark.parametrize(
@@ -186,7 +187,7 @@ OLD = Prune((found(10).url,))
             ["CheckpointUnverified: step 40: the restore test did not finish: no answer"],
             id="restore test failed",
         ),
-        pytest.param(BytesRead(READ, None, 0.1, LISTED), (OLD,), [], id="it holds: an older one may go"),
+        pytest.param(BytesRead(READ, None, 0.1, EIGHT), (OLD,), [], id="it holds: an older one may go"),
         pytest.param(BytesRead(READ, None, 0.1, LISTED[:3]), (), [], id="as many as are kept"),
         pytest.param(
             BytesRead(READ, "flipped", 0.1),
@@ -265,6 +266,7 @@ def test_storage_that_fails_is_left_alone_for_longer_each_time() -> None:
 )
 def test_pruning_after_the_newest_checkpoint_is_verified(listed: Any, facts: dict[str, Any], gone: tuple[int, ...]) -> None:
     before = trains(AT_40, **facts)
+    before = replace(before, checkpointing=replace(before.checkpointing, full_at=(NOW, NOW)))  # no room for older ones
     actions = decide_group(before, pins(None, None, results=(BytesRead(READ, None, 0.1, listed),)), NOW).actions
     assert [a.urls for a in actions if isinstance(a, Prune)] == ([tuple(found(step).url for step in gone)] if gone else [])
 
@@ -280,7 +282,7 @@ LAST = replace(SAVE, last=True)
         pytest.param({}, {"results": (Saved(AT_40),)}, (READ,), "", id="it is read back"),
         pytest.param({"checkpoints": (AT_40,)}, {"tasks": frozenset({READ})}, (), "", id="that takes a while"),
         pytest.param({"checkpoints": (AT_40,)}, {"results": (BytesRead(READ, None, 0.1),)}, None, "all 2 ranks exited", id="it holds"),
-        pytest.param({"checkpoints": (AT_40,)}, {"results": (BytesRead(READ, None, 0.1, LISTED),)}, (OLD,), "", id="older ones go first"),
+        pytest.param({"checkpoints": (AT_40,)}, {"results": (BytesRead(READ, None, 0.1, EIGHT),)}, (OLD,), "", id="older ones go first"),
         pytest.param({"checkpoints": (AT_40,)}, {"results": (BytesRead(READ, "torn", 0.1),)}, None, "is damaged", id="it does not"),
         pytest.param({}, {"results": (Failed(SAVE, "full"),)}, (LAST,), "", id="a write before failed: it has its own try"),
         pytest.param({}, {"results": (Failed(LAST, "full"),)}, None, "could not be written: step 40: full", id="one try"),

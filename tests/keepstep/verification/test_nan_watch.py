@@ -1,0 +1,33 @@
+"""Which samples prove that NaN has ruined the weights."""
+
+from __future__ import annotations
+
+from math import inf, nan
+
+import numpy as np
+import pytest
+
+from keepstep.verification.nan_watch import NanWatch
+from keepstep.verification.sketch import Kind, Reading
+
+
+@pytest.mark.parametrize(
+    ("kinds", "samples", "is_ruined"),
+    [
+        pytest.param("www", [(1, 1, 1), (2, 2, nan)], True, id="one weight"),
+        pytest.param("ww", [(nan, nan)], True, id="from the first step"),
+        pytest.param("ww", [(1, nan), (2, nan)], False, id="a parameter that was never initialized"),
+        pytest.param("waa", [(1, 1, 1), (2, nan, nan)], False, id="buffers beside weights"),
+        pytest.param("ww", [(1, 1), (2, -inf)], False, id="a mask"),
+        pytest.param("aa", [(1, 1), (nan, nan)], True, id="a tree"),
+        pytest.param("aaa", [(1, 1, 1), (1, 1, 2), (1, 1, nan)], True, id="an adapter beside frozen arrays"),
+        pytest.param("aa", [(1, 1), (2, 2), (3, nan)], False, id="an empty evaluation"),
+        pytest.param("aa", [(1, nan), (1, 2), (1, nan)], False, id="a buffer is reset before the first update"),
+        pytest.param("a", [(nan,), (nan,)], None, id="nothing to compare"),
+    ],
+)
+def test_the_last_sample(kinds: str, samples: list[tuple[float, ...]], is_ruined: bool | None) -> None:
+    watch, kind_of = NanWatch(), {"w": Kind.WEIGHT, "a": Kind.ARRAY}
+    for values in samples:
+        found = watch.is_ruined({str(n): Reading(kind_of[kinds[n]], np.full(8, value, float), 1e-7) for n, value in enumerate(values)})
+    assert found is is_ruined

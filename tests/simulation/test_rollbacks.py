@@ -1,0 +1,51 @@
+"""No fault in the middle of a rollback brings the NaN back, and retention never takes the way back."""
+
+from __future__ import annotations
+
+import pytest
+
+from orchestrator.core.states import JobState
+from tests.simulation.checks import Violation
+from tests.simulation.driver import Run
+from tests.simulation.scenarios import run as run  # a fixture
+from tests.simulation.scenarios import training, until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("fault", ["rank", "agent", "coordinator", "node", "attempt", "suspend"])
+def test_a_rollback_survives(run: Run, fault: str) -> None:
+    group = training(run, nodes=2)
+    job_id, storage = group.spec.job_id, group.storage
+    group.reports_nan = False  # so that a checkpoint is abandoned too
+    group.gets_nan()
+    group.watch = lambda group, acted: setattr(group, "orders", "lost" if group.group.is_rolling_back else "done")
+    until(run, lambda: run.job(job_id).protection.rollbacks)
+    if fault == "suspend":
+        run.service.suspend(job_id)
+        until(run, lambda: group.group.end)
+    group.watch, group.orders = lambda group, acted: None, "done"
+    if fault == "rank":
+        until(run, lambda: group.agents[0].generation == 1)
+        group.rank_fails("kill", run.clock.at)
+    elif fault == "node":
+        run.cluster.down.add(group.agents[0].node_id)
+    elif fault == "attempt":
+        run.cluster.vanish(group.key)
+    elif fault == "suspend":
+        until(run, lambda: run.job(job_id).state is JobState.SUSPENDED)
+        run.service.resume(job_id)
+    else:
+        (group.agent_dies if fault == "agent" else group.coordinator_dies)(run.clock.at, 2.0)
+    until(run, lambda: [(c.step, c.ruined) for c in storage.found(job_id)] == [(40, False), (20, False)])
+    assert [(each.good_step, each.is_done) for each in run.job(job_id).protection.rollbacks] == [(20, True)]
+
+
+def test_the_checker_finds_a_deleted_good_state(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("workers.policy.restart.handle_divergence", lambda *_: None)
+    group = training(run, nodes=1)
+    group.gets_nan()
+    until(run, lambda: len(group.group.pruned) >= 2)
+    monkeypatch.setattr("workers.policy.checkpoint_retention._find_ways_back", lambda *_: ())
+    with pytest.raises(Violation, match="the last good state"):
+        until(run, lambda: False)

@@ -1,0 +1,72 @@
+"""What follows from NaN and from a rising loss."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tests.workers.make import END, GENERATION, NOW, RAISED, TRAINS, committed, ended, look, rank, ranks_seen, said, spec, status
+from workers.contract.agent_messages import LossRise
+from workers.contract.messages import RankReport
+from workers.contract.protection import Rollback
+from workers.policy.group import Group, Stage
+from workers.policy.restart import decide_group
+
+RUINED, NAN = replace(committed(40), ruined=True), rank(1, nan_step=38)
+METRICS: dict[str, Any] = {"nonfinite": (("loss", 38),), "nonfinite_since": 38}
+ASKS = replace(TRAINS, spec=spec(divergence="roll_back"))
+
+
+def tried(cause: str, group: Group = TRAINS) -> Group:
+    return group.with_protection(rollbacks=(Rollback(cause, 1, GENERATION - 1, 20, 38, is_done=True),))
+
+
+@pytest.mark.parametrize(
+    ("before", "report", "reason"),
+    [
+        pytest.param(TRAINS, NAN, "RollingBack", id="weights"),
+        pytest.param(TRAINS, replace(RAISED, nan_step=38), "RollingBack", id="the script has noticed too"),
+        pytest.param(TRAINS.go(Stage.FINISHING, NOW), ended(1, nan_step=40), "RollingBack", id="in the last step"),
+        pytest.param(tried("non_finite"), NAN, "NonFinite", id="again"),
+        pytest.param(tried("non_finite"), rank(1, nan_step=500), "RollingBack", id="much later"),
+        pytest.param(TRAINS, rank(1, **METRICS), "Training", id="only metrics"),
+        pytest.param(replace(TRAINS, checkpoints=(committed(20), RUINED)), rank(1), "RollingBack", id="only the checkpoint shows it"),
+        pytest.param(replace(TRAINS, checkpoints=(committed(20), RUINED)), rank(1, finite_step=40), "Training", id="a buffer"),
+        pytest.param(replace(TRAINS, checkpoints=(RUINED,)), rank(1), "Training", id="it was always there"),
+        pytest.param(replace(TRAINS, checkpoints=(replace(RUINED, finite=False),)), rank(1), "RollingBack", id="metrics agree"),
+    ],
+)
+def test_nan(before: Group, report: RankReport, reason: str) -> None:
+    decision = decide_group(before, ranks_seen(rank(0), report), NOW)
+    assert (decision.reason, "Diverged" in said(decision), decision.group.failures) == (reason, reason == "RollingBack", ())
+    assert ("`keepstep retry job-x --step 20`" in decision.group.message) == (reason == "NonFinite")
+
+
+def test_a_job_may_allow_nan() -> None:
+    seen = ranks_seen(rank(0), NAN)
+    decision = decide_group(decide_group(replace(TRAINS, spec=spec(divergence="warn")), seen, NOW).group, seen, NOW)
+    assert (decision.reason, said(decision), decision.group.protection.good_steps) == ("Training", ["Diverged"], (37,))
+
+
+def test_nan_during_a_suspend_is_not_saved() -> None:
+    before = replace(TRAINS.go(Stage.ENDING, NOW), end=replace(END, save=True))
+    decision = decide_group(before, ranks_seen(ended(0), ended(1, nan_step=40)), NOW)
+    assert (decision.reason, decision.group.is_rolling_back) == ("Stopped", True)
+
+
+@pytest.mark.parametrize(("stops", "reason"), [(False, "Training"), (True, "NonFinite")])
+def test_a_job_without_snapshots_says_what_it_cannot_do(stops: bool, reason: str) -> None:
+    seen = ranks_seen(*(rank(n, restored_at=None, **METRICS) for n in (0, 1)))
+    decision = decide_group(replace(TRAINS, spec=spec(stop_on_nan=stops)), seen, NOW)
+    assert decision.reason == reason
+    assert "snapshots" in decision.group.events[-1].message
+
+
+@pytest.mark.parametrize(("before", "reason"), [(TRAINS, "Training"), (ASKS, "RollingBack"), (tried("loss_rise", ASKS), "Training")])
+def test_a_rise_is_reported_once_and_rolls_back_only_on_request(before: Group, reason: str) -> None:
+    seen = look(*(status(n, rank(n), rise=LossRise(GENERATION, "loss", 25 + n, 40, 0.5, 90)) for n in (0, 1)))
+    decision = decide_group(before, seen, NOW)
+    assert (decision.reason, decision.group.protection.good_steps) == (reason, (25,))
+    assert said(decide_group(decision.group, seen, NOW)).count("Diverged") == 1

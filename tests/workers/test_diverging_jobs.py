@@ -1,0 +1,82 @@
+"""Real ranks whose weights go wrong. As in a pipeline, only the last one reports the loss."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+import keepstep
+from tests.workers.local_agents import led_spec
+from tests.workers.local_group import coordinated
+from workers.checkpoint.catalog import catalog
+from workers.contract.messages import GroupReport, Outcome
+from workers.metrics.history import JobHistory
+from workers.policy.group import Stage
+
+pytestmark = pytest.mark.slow
+SCRIPT = """
+import os, time
+import numpy as np
+import keepstep
+from keepstep.snapshot.slots import pinned_steps
+run = keepstep.start()
+state = run.restore(state={"w": np.ones(5000), "unset": np.full(100, np.nan), "mask": np.full(100, -np.inf)}).state
+factor = float(os.environ["FACTOR"]) if not run.steps or os.environ["RETURNS"] else 1
+while run.steps < 250:
+    metrics = {"loss": state["w"][0]} if run.rank == run.world_size - 1 else {}
+    state = state | {"w": state["w"] * 0.99 * (factor if run.steps + 1 == int(os.environ["AT"]) else 1)}
+    run.step(state=state, rank=run.rank, **metrics)
+    while run.steps % 100 == 0 and any(pinned_steps(run._session.environment.shm, [run.rank]).values()):
+        time.sleep(0.01)
+"""
+
+
+def train(storage: Path, patch: pytest.MonkeyPatch, factor: str, at: int, returns: str = "", **changes: Any) -> GroupReport:
+    env = {"FACTOR": factor, "AT": str(at), "RETURNS": returns}
+
+    async def run() -> GroupReport:
+        async with coordinated(led_spec(storage, every_steps=100, env=env, **changes), patch, SCRIPT) as group:
+            await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, 120)
+            return await group.coordinator.report()
+
+    return asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("factor", "at", "changes", "resumed"),
+    [
+        pytest.param("nan", 101, {"nodes": 2}, 100, id="NaN"),
+        pytest.param("nan", 250, {"verification": "skip", "snapshot_every_steps": 20}, 200, id="in the last step, without verification"),
+        pytest.param("1000", 130, {"divergence": "roll_back"}, 100, id="a rise"),
+    ],
+)
+def test_a_rollback_cures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, factor: str, at: int, changes: Any, resumed: int) -> None:
+    report = train(tmp_path, monkeypatch, factor, at, **changes)
+    reasons = [event.reason for event in report.events]
+    assert (report.outcome, report.failures, reasons.count("Diverged"), "ResumeDiffers" in reasons) == (Outcome.SUCCEEDED, (), 1, False)
+    assert [incident.resumed_step for incident in report.incidents] == [resumed]
+    stored = [found for found in catalog(str(tmp_path)) if found.record]
+    assert [(found.step, found.record.ruined) for found in stored] == [(250, False), (200, False), (100, False)]
+    np.testing.assert_allclose(keepstep.load(stored[0].url).read("state")["w"], 0.99**250)
+
+
+def test_nan_that_returns_ends_the_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    report = train(tmp_path, monkeypatch, "nan", 130, returns="yes")
+    assert (report.outcome, report.reason, len(report.incidents), report.checkpoint_step) == (Outcome.FAILED, "NonFinite", 2, 100)
+    assert "since step 130" in report.message
+    assert f"`keepstep retry {report.job_id} --step 100`" in report.message
+
+
+def test_a_rise_on_the_last_rank_warns_and_has_a_curve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("workers.policy.checkpoint_retention.OLDER", (0, 0, 0))
+    report = train(tmp_path, monkeypatch, "1000", 130, nodes=2, keep_last=2)
+    (warning,) = [event.message for event in report.events if event.reason == "Diverged"]
+    assert (report.outcome, report.incidents, "after step 129" in warning) == (Outcome.SUCCEEDED, (), True)
+    assert catalog(str(tmp_path))[-1].step == 100
+    history = JobHistory(str(tmp_path))
+    for curves in (history.overview((), 0, 999, 999), history.page((), 0)[0]):
+        assert (len(curves["loss"]), curves["rank"][-1, 2]) == (250, 0)
