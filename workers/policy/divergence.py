@@ -10,7 +10,7 @@ from workers.contract.messages import FailureClass, RankReport
 from workers.policy.causes import Cause
 from workers.policy.group import Group, Observation, Stage, Turn
 from workers.policy.rollback import abandon, has_tried, keep_good, roll_back, stop_ruined
-from workers.policy.verdict import Verdict
+from workers.policy.verdict import Verdict, judge
 
 _MAY_RESTART = (Stage.TRAINING, Stage.FINISHING)
 _HAS_CHOSEN = (Stage.STAGING, Stage.LAUNCHING, Stage.CLOSING, Stage.ENDED)  # its next state, or its outcome
@@ -59,8 +59,13 @@ def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | 
 
 
 def _find_in_metrics(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
+    """Metrics count if the job says so, or if the script fails after they have turned NaN, and no sample clears its weights."""
     first = min((rank for rank in ranks if rank.nonfinite_since), key=lambda rank: rank.nonfinite_since or 0, default=None)
-    if not group.spec.restart.stop_on_nan or first is None or first.nonfinite_since is None:
+    if first is None or first.nonfinite_since is None:
+        return None
+    is_suspect = first.nonfinite_since > max(first.finite_step or 0, (first.restored or 0) + 1) and _has_snapshots(group)
+    has_failed = is_suspect and (verdict := judge(ranks)) is not None and verdict.kind is FailureClass.USER and not verdict.drill
+    if not (group.spec.restart.stop_on_nan or has_failed):
         return None
     names = ", ".join(name for name, _ in first.nonfinite)
     evidence = f"rank {first.rank} has reported NaN or infinite values of {names} since step {first.nonfinite_since}"

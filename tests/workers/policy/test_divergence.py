@@ -32,6 +32,7 @@ def tried(cause: str, group: Group = TRAINS) -> Group:
         pytest.param(tried("non_finite"), NAN, "NonFinite", id="again"),
         pytest.param(tried("non_finite"), rank(1, nan_step=500), "RollingBack", id="much later"),
         pytest.param(TRAINS, rank(1, **METRICS), "Training", id="only metrics"),
+        pytest.param(TRAINS, replace(RAISED, **METRICS), "RollingBack", id="the script fails on them"),
         pytest.param(replace(TRAINS, checkpoints=(committed(20), RUINED)), rank(1), "RollingBack", id="only the checkpoint shows it"),
         pytest.param(replace(TRAINS, checkpoints=(committed(20), RUINED)), rank(1, finite_step=40), "Training", id="a buffer"),
         pytest.param(replace(TRAINS, checkpoints=(RUINED,)), rank(1), "Training", id="it was always there"),
