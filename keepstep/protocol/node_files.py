@@ -62,6 +62,10 @@ class NodeFiles:
     def bell(self) -> Path:
         return self.shm / "bell"
 
+    def separate_replicas(self) -> Path:
+        """Exists if each rank of this generation must save its whole replica."""
+        return self.shm / "separate-replicas"
+
     # Written by the launcher
 
     def launcher_output(self) -> Path:
@@ -99,6 +103,12 @@ class NodeFiles:
 
     def verification(self, rank: int) -> Path:
         return self.shm / f"verification-{rank}.json"
+
+    def replica_digests(self, rank: int) -> Path:
+        return self.shm / f"replica-{rank}.json"
+
+    def array_digests(self, rank: int, step: int) -> Path:
+        return self.shm / f"replica-{rank}-{step}.json"
 
     def error(self, rank: int) -> Path:
         return self.shm / f"error-{rank}.json"

@@ -145,7 +145,7 @@ class Session:
         """End the stage of a trainer that has finished, so that the script can free its model and optimizer."""
         if self.stage.stepped and self.snapshots.writer is not None:
             self.snapshots.land()
-            self.snapshots.writer.pin_newest()
+            self.snapshots.pin_newest()
         if self.stage.restored:
             self.end_stage()
             self.reporter.set_phase(RankPhase.EVAL)  # the script cannot announce its evaluation
@@ -248,7 +248,7 @@ class Session:
             if writer.newest < stage.job_steps:
                 self.snapshots.take(pin=True)
             else:
-                writer.pin_newest()
+                self.snapshots.pin_newest()
         if FLUSHERS:
             with self.reporter.phase(RankPhase.SAVE):
                 flush_trackers()
@@ -297,7 +297,7 @@ class Session:
         saved, snapshots = True, self.snapshots
         self.save_last_step(is_regular=False)
         if snapshots.writer is not None:
-            snapshots.writer.pin_newest()
+            snapshots.pin_newest()
             saved = snapshots.writer.newest >= self.stage.job_steps or self.stages.is_replayed
         self._hand_over()
         if saved or not self.stop.requested:

@@ -18,6 +18,7 @@ from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.background import Background
 from keepstep.rank.metrics import Metrics
 from keepstep.rank.protection import publish_protection
+from keepstep.rank.replica import Replica
 from keepstep.rank.reporter import Reporter
 from keepstep.rank.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.reasons import EventReason
@@ -79,6 +80,7 @@ class Snapshots:
         self._slots = SLOTS  # number that fit into memory, as last reported
         self.background = Background(framework)
         self.verifier = Verifier(environment, framework, stage, reporter.board)
+        self._replica = Replica(environment, framework, stage)
         self._start_s = 0.0  # that it took to start the copy in the background
         self._resumed_at: int | None = None  # the first step after a restart that has kept the interval
         self._reached_step = 0  # of the newest state from before the restart; steps up to it are repeated on purpose
@@ -101,6 +103,7 @@ class Snapshots:
 
     def resume(self, own: OwnState) -> None:
         """Go on with the interval from before the restart. Rank 0 confirms it, because ranks may have saved different ones."""
+        self._replica.resume(own)
         if self.interval.auto and (every := own.attached.get(INTERVAL)):
             self.interval.every, self._resumed_at = every, self._stage.job_steps + 1
             self.overdue = True  # a new node's neighbor has nothing of it yet
@@ -124,6 +127,7 @@ class Snapshots:
             self.land()
         stage, board, every = self._stage, self._reporter.board, self._environment.every_steps
         assert board is not None
+        self._replica.step_finished()
         step, flight = stage.job_steps, self.background.flight
         if step == self._reached_step == self.writer.newest:  # the snapshot from before the restart serves this stage
             self.newest_step = self.regular_step = step
@@ -152,7 +156,8 @@ class Snapshots:
             try:
                 self._take(pin or (stops and verdict is not None), is_regular=True, is_last=stops)
             except NoRoomForSnapshots as error:
-                if self._environment.unprotected or (self.is_optional and not self.newest_step):
+                has_grown = self._replica.separate_from is not None  # by our own choice, which must not end the job
+                if self._environment.unprotected or has_grown or (self.is_optional and not self.newest_step):
                     self._give_up(error)
                     publish_protection(self._environment, NO_ROOM)
                     return
@@ -193,6 +198,13 @@ class Snapshots:
             self._give_up(error)
         if writer.limit and writer.newest < step:
             self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, f"last {step}", NO_SLOT.format(step=step, newest=writer.newest))
+
+    def pin_newest(self) -> None:
+        """Keep the newest snapshot for a checkpoint. Call ``land`` first."""
+        assert self.writer is not None
+        if self.writer.newest == self._stage.job_steps and self._stage.stepped:
+            self._replica.check_last_step()
+        self.writer.pin_newest()
 
     def _give_up(self, error: NoRoomForSnapshots) -> None:
         assert self.writer is not None
@@ -247,7 +259,7 @@ class Snapshots:
             self._drain()
             self._reporter.settle_metrics()  # a restart from this snapshot never reports these steps again
         self.verifier.store_sketches()
-        self._save(pin, is_regular)
+        self._save(pin, is_regular, is_last)
 
     def _await_release(self, writer: SnapshotWriter) -> None:
         """A rank pins one step at a time, so the held one would cost this checkpoint. Wait once, if it is about to be released."""
@@ -280,6 +292,7 @@ class Snapshots:
             begun += self._drain()
         if draft is None:
             return False
+        begun += self._replica.check_snapshot(shared, draft.header.pinned)
         if not self.background.start(draft, owned, partial(_commit, writer, draft, metrics, self.verifier, own.nonfinite_since)):
             return False
         self._start_s = time.perf_counter() - begun
@@ -287,12 +300,14 @@ class Snapshots:
         return True
 
     @partial(STOPWATCH.timed, CHECKPOINT)
-    def _save(self, pin: bool, is_regular: bool) -> None:
+    def _save(self, pin: bool, is_regular: bool, is_last: bool) -> None:
         stage, writer, begun = self._stage, self.writer, time.perf_counter()
         assert writer is not None
         shared, own = self._capture()
         with self._room():
             draft = writer.draft(stage.job_steps, *self._stages.pack(shared, own, stage.steps), pin, self.background.is_large)
+            if draft:
+                begun += self._replica.check_snapshot(shared, draft.header.pinned or is_last, is_regular)
             written = draft and writer.copy(draft)
         if written is not None:
             self.newest_step = stage.job_steps
@@ -305,6 +320,7 @@ class Snapshots:
         shared, own = self._stage.capture()
         own.nonfinite_since = self._reporter.metrics.nonfinite_since if self._reporter.metrics else 0
         self.verifier.mark_snapshot(own)
+        self._replica.mark_snapshot(shared, own)
         if self.interval.auto:
             own.attached[INTERVAL] = self.interval.every
         return shared, own

@@ -153,7 +153,7 @@ class Copier:
         return Content((batch.start, batch.end), sums[first // BLOCK * SUM : last // BLOCK * SUM] + ends)
 
     def _copy_large(self, batch: _LargeArray, array: Any, sums: _Sums) -> None:
-        source = None if array is batch.view else _plain_address(array)
+        source = None if array is batch.view else plain_address(array)
         if source is None and array is not batch.view:
             _assign(batch.view, array)
         compare = batch.path not in self._frozen.changing
@@ -182,7 +182,7 @@ def _assign(view: Any, array: Any) -> None:
         view[...] = array
 
 
-def _plain_address(array: Any) -> int | None:
+def plain_address(array: Any) -> int | None:
     """Return the address of the array's bytes if they are in host memory in storage order, else None."""
     if hasattr(array, "data_ptr"):
         plain = array.device.type == "cpu" and array.is_contiguous() and not array.is_conj() and not array.is_neg()

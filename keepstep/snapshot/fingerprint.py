@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any
 
 WORDS = 1 << 21  # per chunk; its keys and its products take 16 MiB of the device each
+SEED = 0x4B53  # of the keys, so that ranks can compare their fingerprints
 
 
 def fingerprints(tensors: Mapping[int, Any]) -> dict[int, Hashable]:
@@ -48,5 +49,5 @@ def _words(tensor: Any) -> Any:
 def _keys(device: Any) -> Any:
     import numpy as np
 
-    keys = np.random.default_rng().integers(-(2**63), 2**63, WORDS, np.int64) | 1  # the script's generators stay untouched
+    keys = np.random.default_rng(SEED).integers(-(2**63), 2**63, WORDS, np.int64) | 1  # the script's generators stay untouched
     return sys.modules["torch"].from_numpy(keys).to(device)

@@ -79,6 +79,7 @@ class NodeShare:
     finite: bool = True
     elastic: bool = False
     nan_bytes: int = 0  # size of its arrays that contain NaN
+    replica_xxh3: str = ""  # of the block checksums of all shared arrays on this node
 
 
 @dataclass(frozen=True)

@@ -36,7 +36,8 @@ class Joiner:
         states = {rank: stage.own.parts[name] for rank, stage in enumerate(by_rank) if name in stage.own.parts}
         if name in first.own.lead and self.rank is None:  # the framework itself treats rank 0's buffers as the true ones
             states = {0: states[0]}
-        trees = [self._join((), {self.rank or 0: first.shared[name]})] if name in first.shared else []
+        holders = dict(enumerate(by_rank)) if first.own.has_own_replica else {self.rank or 0: first}
+        trees = [self._join((), {rank: stage.shared[name] for rank, stage in holders.items()})] if name in first.shared else []
         trees += [self._join((), states)] if states else []
         return _uncompiled(trees[0] | trees[1] if len(trees) > 1 else trees[0])
 

@@ -27,6 +27,7 @@ class OwnState:
     attached: dict[str, Any] = field(default_factory=dict, metadata=COPIED)  # see ``Stage.attach``
     nonfinite_since: int = field(default=0, metadata=DROPPED)  # see ``Metrics``
     lora: dict[str, str] = field(default_factory=dict, metadata=DROPPED)  # by part, what an export needs to know about its adapter
+    has_own_replica: bool = field(default=False, metadata=COPIED)  # replicas differ, so the own tree holds the shared state too
     unknown: dict[str, Any] = field(default_factory=dict, metadata=REFUSED)  # the keys that a later version has added
 
     @classmethod

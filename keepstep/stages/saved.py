@@ -14,6 +14,7 @@ from keepstep.snapshot.saved_arrays import loaded
 from keepstep.stages.keys import StageKey
 
 STAGES = "keepstep:stages"
+REPLICA = "keepstep:replica"  # see ``OwnState.has_own_replica``
 HYPERPARAMETERS = "hyperparameters"  # the last field of a key is attached state, because release 0.2 reads no longer keys
 SOURCE_FOLDERS = "source_folders"  # attached to the state of ``start_from`` until its stage saves its own: see ``RestoreFrom``
 
@@ -30,6 +31,10 @@ class SavedStage:
     finished: bool = False  # the script went on to another stage after this step
     reseed: tuple[str, ...] = ()  # random generators that need a new seed, because this rank is new; not saved
 
+    def split(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return its trees as they are saved: (shared, own)."""
+        return ({}, self.own.tree() | {REPLICA: self.shared}) if self.own.has_own_replica else (self.shared, self.own.tree())
+
     def loaded(self, parts: bool = True) -> SavedStage:
         """Return it with its saved arrays read, if need be except for those of the ``parts``. Raises StateUnavailable."""
         own = OwnState(**loaded(vars(self.own) | {"parts": {}}) | {"parts": loaded(self.own.parts) if parts else self.own.parts})
@@ -38,11 +43,11 @@ class SavedStage:
 
 def pack(stages: Sequence[SavedStage], current: int) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the two trees of a snapshot: (state that is equal on all ranks, state of this rank)."""
-    shared, own = stages[current].shared, stages[current].own.tree()
+    shared, own = stages[current].split()
     if len(stages) > 1:
-        shared = shared | {STAGES: [None if i == current else stage.shared for i, stage in enumerate(stages)]}
+        shared = shared | {STAGES: [None if i == current else stage.split()[0] for i, stage in enumerate(stages)]}
     rows = [
-        ([*vars(stage.key).values()][:-1], stage.steps, stage.generators, stage.finished, None if i == current else stage.own.tree())
+        ([*vars(stage.key).values()][:-1], stage.steps, stage.generators, stage.finished, None if i == current else stage.split()[1])
         for i, stage in enumerate(stages)
     ]
     return shared, own | {STAGES: rows}
@@ -54,10 +59,16 @@ def unpack(step: int, shared: dict[str, Any], own: dict[str, Any]) -> tuple[list
     rows = own.pop(STAGES, None) or [([""], step, [], False, None)]  # written before jobs had stages
     others = shared.pop(STAGES, [None])
     stages = [
-        SavedStage(StageKey(*key), steps, generators, its_shared if its_own else shared, OwnState.from_tree(its_own or own), finished)
+        SavedStage(StageKey(*key), steps, generators, *_join(its_shared if its_own else shared, its_own or own), finished)
         for (key, steps, generators, finished, its_own), its_shared in zip(rows, others, strict=True)
     ]
     return list(map(_complete_key, stages)), others.index(None)
+
+
+def _join(shared: Any, own: dict[str, Any]) -> tuple[Any, OwnState]:
+    """Undo ``SavedStage.split``."""
+    own = dict(own)
+    return own.pop(REPLICA, shared), OwnState.from_tree(own)
 
 
 def _complete_key(stage: SavedStage) -> SavedStage:

@@ -7,10 +7,11 @@ from collections.abc import Mapping
 from typing import Any
 
 SAMPLED = 3  # parameters at each end of a model; this runs at every step
+COPIED_VALUES = 16
 
 
 class WeightsWatch:
-    """A ``StepListener``. It reads only the counters that torch keeps of a tensor's changes."""
+    """A ``StepListener``. It reads the counters that torch keeps of a tensor's changes."""
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
         kind = sys.modules["torch"].nn.Module if "torch" in sys.modules else ()
@@ -25,6 +26,13 @@ class WeightsWatch:
         return [(id(tensor), tensor._version) for tensor in self._sample()] != list(
             zip(map(id, self._tensors), self._versions, strict=True)
         )
+
+    def copy_values(self) -> list[Any]:
+        """Return the first values of at most one plain weight that trains. It does not wait for the device."""
+        for tensor in reversed(self._tensors):
+            if type(tensor) is sys.modules["torch"].nn.Parameter and tensor.requires_grad and tensor.is_contiguous():
+                return [tensor.detach().view(-1)[:COPIED_VALUES].clone()] if tensor.untyped_storage().nbytes() else []
+        return []
 
     def _sample(self) -> list[Any]:
         ends = [one for module in self._modules for found in [list(module.parameters())] for one in found[:SAMPLED] + found[-SAMPLED:]]

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from keepstep.protocol.replicas import ArrayDigests, read_array_digests
 from keepstep.protocol.report import Source
 from keepstep.snapshot.format import NodeShare
 from keepstep.snapshot.slots import discard_newer, pin, unpin
@@ -36,6 +37,7 @@ from workers.contract.orders import (
     OpenExec,
     OpenRendezvous,
     PrepareFiles,
+    ReadArrayDigests,
     ReservePorts,
     ShareFiles,
     ShowStacks,
@@ -57,7 +59,7 @@ from workers.policy.actions import (
     TerminateRanks,
     Unstage,
 )
-from workers.policy.checkpoint_actions import RequestCheckpoint, Unpin
+from workers.policy.checkpoint_actions import RequestCheckpoint, SeparateReplicas, Unpin
 from workers.policy.group import Found, SavedGroup, Stamp
 from workers.state.copies import keep_for
 from workers.state.keeping import Relay
@@ -338,6 +340,16 @@ class Agent(Supervisor):
     @_handles(RequestCheckpoint)
     async def request_checkpoint(self, order: RequestCheckpoint) -> None:
         self.ranks.request_checkpoint(order.step)
+
+    @_handles(SeparateReplicas)
+    async def separate_replicas(self, order: SeparateReplicas) -> None:
+        if order.generation == self.ranks.generation:
+            self.ranks.separate_replicas()
+
+    @_handles(ReadArrayDigests)
+    async def read_array_digests(self, order: ReadArrayDigests) -> dict[int, ArrayDigests]:
+        found = {rank: read_array_digests(self.shm, rank, order.step) for rank in order.ranks if rank in self.ranks.numbers}
+        return {rank: {self.ranks.mask.text(path): value for path, value in arrays.items()} for rank, arrays in found.items()}
 
     @_handles(Drill)
     async def drill(self, order: Drill) -> tuple[str, AgentStatus]:

@@ -27,6 +27,7 @@ from keepstep.launcher.translation import rank_command
 from keepstep.protocol import messages
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import notes
+from keepstep.protocol.replicas import ReplicaDigest, read_digests
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.sanitizing import cut_text
 from keepstep.protocol.status_page import StatusPage
@@ -118,6 +119,7 @@ class Ranks:
         self._killed: dict[int, asyncio.Future[list[int]]] = {}
         self.restore_tester = RestoreTester(shm)
         self.evidence = Evidence()  # of this generation
+        self.separates_replicas = False  # the same
         self.master_port, self.peer_ports = ReservedPorts(), ReservedPorts()
         self.own_children: frozenset[int] | None = None  # children outside the launcher's tree; None: this process adopts no orphans
 
@@ -293,6 +295,8 @@ class Ranks:
         self.generation, self._uses_own_store, self._never_forked = order.generation, order.agent_store and position == 0, False
         recent = {number: rank.window.recent for number, rank in self._ranks.items()}
         self.order, self.evidence, self._ranks = order, Evidence(), {}
+        self.separates_replicas = False
+        self._files.separate_replicas().unlink(missing_ok=True)
         for number in self.spec.processes_on(self.index):
             self._start(number, order, staged, recent_times=recent.get(number))
 
@@ -431,6 +435,14 @@ class Ranks:
     def verdict(self) -> MergedVerdict | None:
         return merge_verdicts([rank.verdict for rank in self._training if rank.verdict])
 
+    def read_replicas(self) -> tuple[tuple[ReplicaDigest, tuple[int, ...]], ...]:
+        """Return each digest with the ranks that have published it."""
+        found: dict[ReplicaDigest, tuple[int, ...]] = {}
+        for number in self.numbers:
+            for digest in read_digests(self.shm, number):
+                found[digest] = (*found.get(digest, ()), number)
+        return tuple(found.items())
+
     def metrics(self) -> dict[str, float]:
         """Return the newest metrics of the job's last and first rank, if they run here."""
         metrics: dict[str, float] = {}
@@ -513,6 +525,12 @@ class Ranks:
         for rank in self._ranks.values():
             if rank.board is not None:
                 rank.board.checkpoint_request = step
+
+    def separate_replicas(self) -> None:
+        with contextlib.suppress(FileExistsError):
+            self._files.separate_replicas().touch(exist_ok=False)  # so that it follows no link
+        self.separates_replicas = True
+        self._changed()
 
     def request_pause(self, step: int) -> None:
         for rank in self._ranks.values():

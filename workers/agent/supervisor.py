@@ -360,6 +360,8 @@ class Supervisor:
             parity=self.survey.parity,
             sketches=self.survey.sketches,
             verdict=self.ranks.verdict(),
+            replicas=self.ranks.read_replicas(),
+            separates_replicas=self.ranks.separates_replicas,
             fetch=self.fetch.status,
             saving=self.shares.progress,
             fenced=self.fenced,

@@ -42,7 +42,7 @@ from workers.checkpoint.catalog import record_of
 from workers.checkpoint.frozen_files import FrozenFiles
 from workers.checkpoint.nan_check import is_ruined, nan_bytes
 from workers.checkpoint.owner import FolderOwner, check
-from workers.checkpoint.pinned import PIECE_BYTES, PinnedPart, open_pinned
+from workers.checkpoint.pinned import PIECE_BYTES, PinnedPart, UnusableSnapshot, open_pinned
 from workers.checkpoint.storage import LocalFolder, RemoteFolder, open_folder
 from workers.contract.messages import CheckpointRecord
 from workers.system.background import start_thread
@@ -99,8 +99,9 @@ def write_share(
             files.append(_file(rank_file(rank), _stored(slot.tree, slot.tied), slot.tied, slot.frozen, slot.tree, [part]))
         entries = _write_all(folder, FrozenFiles(folder.url), files, node_index, progress)
         nan, trees = sum(file.nan_bytes() for file in files), [part.slot.tree for part in own]
+        replica = xxhash.xxh3_64_hexdigest(b"".join(part.slot.sums for part in shared))
     agreed = xxhash.xxh3_64_hexdigest(json.dumps([vars(tree), sorted(tied.items())]).encode())
-    return NodeShare(node_index, node_count, list(ranks), entries, agreed, is_finite(trees), allows_elastic(trees), nan)
+    return NodeShare(node_index, node_count, list(ranks), entries, agreed, is_finite(trees), allows_elastic(trees), nan, replica)
 
 
 def _shared_files(parts: Sequence[PinnedPart], tied: Mapping[str, str], listed: Set[str], node_index: int, node_count: int) -> list[_File]:
@@ -148,6 +149,8 @@ def commit(
     root = open_folder(storage_url).child(FOLDER)
     folder = root.child(folder_name(step, attempt, generation, is_base))
     nodes, files = merge(shares, world_size)
+    if any(share.replica_xxh3 != shares[0].replica_xxh3 for share in shares if len(share.ranks) == len(shares[0].ranks)):
+        raise UnusableSnapshot("the nodes' replicas differ, and a checkpoint would mix them. The previous checkpoint is intact")
     places = [folder, root.child(FROZEN)] if any(is_frozen(file.name) for file in files) else [folder]
     sizes = {file.name: file.size for place in places for file in place.files()}
     for file in files:

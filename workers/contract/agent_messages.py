@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from keepstep.protocol.replicas import ReplicaDigest
 from keepstep.protocol.report import ErrorReport, Identifier, Source
 from keepstep.protocol.verification import SketchHeader, StepVerdict
 from keepstep.reasons import EventReason
@@ -211,6 +212,8 @@ class AgentStatus:
     parity: tuple[HeldParity, ...] = ()  # the same
     sketches: tuple[SketchHeader, ...] = ()  # the same
     verdict: MergedVerdict | None = None
+    replicas: tuple[tuple[ReplicaDigest, tuple[int, ...]], ...] = ()  # each digest with its ranks; read after ``pinned``
+    separates_replicas: bool = False  # this generation has got ``SeparateReplicas``
     fetch: FetchStatus | None = None  # None unless the ranks wait for their state
     saving: SaveProgress | None = None  # this node's share of a checkpoint
     problem_kind: FailureClass = FailureClass.UNKNOWN  # who is to blame for ``problem``, as far as one node can tell

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar, Generic, TypeVar
 
+from keepstep.protocol.replicas import ArrayDigests
 from keepstep.snapshot.format import FileEntry, NodeShare
 from workers.contract.agent_messages import AgentStatus, CheckpointProblem, Fetch, LaunchOrder, OutputsResult, Repair, RestoreTestResult
 from workers.contract.execs import ExecOrder
@@ -101,6 +102,14 @@ class AbandonShare(AgentOrder[None]):
     """Release the sender of WriteShare because storage hangs. The write ends when it can."""
 
     step: int
+
+
+@dataclass(frozen=True)
+class ReadArrayDigests(AgentOrder[dict[int, ArrayDigests]]):
+    """Return the digests of each shared array at ``step``, for those of ``ranks`` that the node has."""
+
+    step: int
+    ranks: tuple[int, ...]
 
 
 @dataclass(frozen=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Callable, Collection, Sequence
 
@@ -16,6 +17,7 @@ from workers.contract.agent_messages import Unfit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
 from workers.contract.orders import (
+    ReadArrayDigests,
     TryShare,
 )
 from workers.coordinator.checkpoint_commit import STALL_S, CallAll, Committer
@@ -23,7 +25,9 @@ from workers.coordinator.checkpoint_listing import found_in
 from workers.coordinator.checkpoint_read_back import Reader, read_back
 from workers.policy.checkpoint_actions import (
     BytesRead,
+    DifferenceNamed,
     Failed,
+    NameDifference,
     Prune,
     Pruned,
     ReadBack,
@@ -33,7 +37,9 @@ from workers.policy.checkpoint_actions import (
     Task,
     TryRestore,
 )
+from workers.policy.replicas import name_arrays
 
+NAMING_S = 10.0
 RESTORE_TEST_S = 330.0  # for a restore test; agents give up sooner
 
 
@@ -81,6 +87,8 @@ class CheckpointTasks:
                 case TryRestore(url, step):
                     answers = await asyncio.wait_for(self._call(TryShare(url, step)), RESTORE_TEST_S)
                     self._report(RestoreTried(task, tuple(answers[index] for index in sorted(answers))))
+                case NameDifference():
+                    self._report(await self._name_difference(task))
                 case ReadBack():
                     self._report(await self._read_back(task))
                 case Prune(urls):
@@ -92,6 +100,13 @@ class CheckpointTasks:
         finally:
             del self.running[task]
             self._changed()
+
+    async def _name_difference(self, task: NameDifference) -> DifferenceNamed:
+        with contextlib.suppress(Exception):  # the difference counts without a name too
+            answers = await asyncio.wait_for(self._call(ReadArrayDigests(task.step, task.ranks)), NAMING_S)
+            by_rank = {rank: arrays for answer in answers.values() for rank, arrays in answer.items()}
+            return DifferenceNamed(name_arrays(*(by_rank[rank] for rank in task.ranks)))
+        return DifferenceNamed("")
 
     async def _read_back(self, task: ReadBack) -> BytesRead:
         begun = time.monotonic()

@@ -21,6 +21,7 @@ class Cause(StrEnum):
     LOW_PROTECTION = "low_protection"
     FILES_UNSEEN = "files_unseen"
     OUTPUTS = "outputs"
+    REPLICAS_DIFFER = "replicas_differ"
     HANG = "hang"
     HARDWARE = "hardware"
     NETWORK = "network"

@@ -28,6 +28,21 @@ class Unpin(AgentOrder[None]):
 
 
 @dataclass(frozen=True)
+class SeparateReplicas(AgentOrder[None]):
+    """Order: let each rank save its whole replica from its next snapshot on."""
+
+    generation: int
+
+
+@dataclass(frozen=True)
+class NameDifference:
+    """Task: find the arrays in which the replicas of two ranks differ. It never fails."""
+
+    step: int
+    ranks: tuple[int, int]
+
+
+@dataclass(frozen=True)
 class SaveCheckpoint:
     """Task: write the snapshots of ``step`` to storage and commit them. ``last``: the ranks have ended; ``absent``: nodes to skip."""
 
@@ -62,8 +77,8 @@ class Prune:
     urls: tuple[str, ...]
 
 
-Order = RequestCheckpoint | Unpin
-Task = SaveCheckpoint | TryRestore | ReadBack | Prune
+Order = RequestCheckpoint | Unpin | SeparateReplicas
+Task = SaveCheckpoint | TryRestore | ReadBack | Prune | NameDifference
 
 
 @dataclass(frozen=True)
@@ -115,7 +130,12 @@ class Pruned:
     stuck: tuple[str, ...]
 
 
-Result = Saved | RestoreTried | BytesRead | Pruned | Failed
+@dataclass(frozen=True)
+class DifferenceNamed:
+    arrays: str  # see ``replicas.name_arrays``
+
+
+Result = Saved | DifferenceNamed | RestoreTried | BytesRead | Pruned | Failed
 
 
 @dataclass(frozen=True)

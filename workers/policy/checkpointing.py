@@ -21,6 +21,7 @@ from workers.policy.actions import Action
 from workers.policy.checkpoint_actions import (
     BytesRead,
     Failed,
+    NameDifference,
     Prune,
     Pruned,
     ReadBack,
@@ -63,6 +64,8 @@ def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Acti
     if is_only_held(group, seen):
         return group, ()
     step, stale = common_pin(statuses, group.spec.world_size)
+    if step is not None and group.replicas.bars(step):
+        return _note(group, missed=True), _unpin({step})
     if (trial := _next_trial(group, step)) is not None:
         return group, (trial,)
     attempted = {(c.generation, c.step) for c in group.checkpoints} | {group.checkpointing.failed}
@@ -143,6 +146,8 @@ def take_results(group: Group, seen: Observation, now: float) -> Follow:
                 group, more = _make_room(_take_failure(group, result, now), now)
             case Failed():
                 group, more = _take_failure(group, result, now), ()
+            case _:
+                continue
         follow += more
     return group, follow
 
@@ -246,6 +251,8 @@ def _take_failure(group: Group, failed: Failed, now: float) -> Group:
             return group.say(now, EventReason.CHECKPOINT_UNVERIFIED, f"a drill damaged {url}, but reading it back failed: {failed.problem}")
         case ReadBack(url):
             return _note(group, read_back=url).say(now, EventReason.RETENTION_FAILED, f"old checkpoints were not removed: {failed.problem}")
+        case NameDifference():
+            return group
         case Prune():
             return _say_once(group, now, EventReason.RETENTION_FAILED, f"old checkpoints were not removed: {failed.problem}")
 

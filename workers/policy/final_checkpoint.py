@@ -145,6 +145,8 @@ def _shortfall(group: Group, absent: dict[int, str]) -> str | None:
     """Return why storage lacks the newest step. A lost node counts only if the job has finished: any other can repeat its steps."""
     unusable, stored = group.checkpointing.last_unusable, group.checkpoint_step
     instead = "" if stored is None else f", so the newest checkpoint has step {stored}"
+    if group.replicas.bars(group.best_step or 0):
+        return f"it would mix replicas that differ{instead}"
     if unusable:
         return f"a snapshot of step {unusable[0]} was damaged{instead}"
     is_short = group.stage is Stage.FINISHING and (group.best_step or 0) > (stored or 0)

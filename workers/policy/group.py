@@ -34,6 +34,7 @@ from workers.contract.protection import LaterStage, ProtectionState
 from workers.contract.timesheet import Bucket
 from workers.policy.actions import Action, RestartRank
 from workers.policy.checkpoint_actions import CheckpointState, Result, Task
+from workers.policy.replica_state import ReplicaState
 
 AGENT_LOST_S = 3.0  # an agent that does not respond for this long is gone
 AGENT_PAUSED_S = 15.0  # the same while Ray says that it is alive: its ranks keep training
@@ -258,6 +259,7 @@ class Group:
     ended_at: float | None = None
     fence: int = 0  # highest fencing token of any server; lower ones are refused
     preparing: str = ""  # what a node of the lineup does before it can get ready
+    replicas: ReplicaState = field(default_factory=ReplicaState)
     protection: ProtectionState = field(default_factory=ProtectionState)
     verification: VerificationState = field(default_factory=VerificationState)
 
@@ -277,6 +279,9 @@ class Group:
 
     def with_roster(self, **changes: Any) -> Group:
         return replace(self, roster=replace(self.roster, **changes))
+
+    def with_replicas(self, **changes: Any) -> Group:
+        return replace(self, replicas=replace(self.replicas, **changes))
 
     def with_protection(self, **changes: Any) -> Group:
         return replace(self, protection=replace(self.protection, **changes))

@@ -184,7 +184,7 @@ def _parts(group: Group, seen: Observation) -> dict[tuple[int, int], _Parts]:
             parts.places.setdefault(copy.rank, status.inbox)
         for parity in status.parity:
             found[parity.step, parity.world_size].parity += [(status.inbox, ranks) for ranks in parity.covers]
-    return found
+    return defaultdict(_Parts, {key: parts for key, parts in found.items() if not group.replicas.bars(key[0])})
 
 
 def _gone(group: Group, parts: _Parts, world_size: int) -> list[int]:

@@ -58,6 +58,7 @@ from workers.policy.own_checkpoints import blame_checkpoint
 from workers.policy.protection import judge_protection, remember_protection
 from workers.policy.repeating import find_wrong_ending, release_held, warn_if_interrupted
 from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
+from workers.policy.replicas import compare_replicas, separate_replicas
 from workers.policy.restoring import locate, stage
 from workers.policy.rollback import finish_rollback
 from workers.policy.serving import needed, restart_after, tend_restarts
@@ -79,6 +80,8 @@ def decide_group(group: Group, seen: Observation, now: float) -> Decision:
     """Return what to do now. ``now`` is Unix time in seconds."""
     turn: Turn
     turn, tasks = take_results(keep_roster(_remember(group, seen, now), seen, now), seen, now)
+    turn, naming = compare_replicas(turn, seen, now)
+    tasks += naming
     seen = replace(seen, tasks=seen.tasks.union(tasks))
     turn = judge_resume(turn, seen, now)
     while isinstance(turn, Group):
@@ -86,6 +89,7 @@ def decide_group(group: Group, seen: Observation, now: float) -> Decision:
     group, restarts = tend_restarts(warn_if_interrupted(group, turn.group, now), now)
     group = complete_incidents(judge_resume(group, seen, now, is_over=group.stage is Stage.ENDED))
     group, actions = tend(group, seen, now)
+    actions += separate_replicas(group, seen)
     actions = (*turn.actions, *restarts, *tasks, *actions, *release_held(group, seen), *map(Release, group.roster.retired))
     return replace(turn, group=keep_books(group, now), actions=actions)
 

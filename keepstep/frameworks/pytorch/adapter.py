@@ -20,6 +20,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
+from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.in_place import is_tree
 from keepstep.frameworks.plain import (
     capture_part,
@@ -77,6 +78,7 @@ from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition
 from keepstep.verification.selection import Selection
 
+LOCAL_SGD = "torch.distributed.optim.PostLocalSGDOptimizer"  # its replicas differ on purpose
 SCALER = "keepstep:scaler"  # in the state of an optimizer from accelerate
 
 
@@ -171,13 +173,14 @@ class Torch:
         """Return (state that is equal on all ranks, state of this rank). Tensors are not copied."""
         if self._equal is None:
             ordinary = {name: part for name, part in parts.items() if isinstance(part, torch.nn.Module) and name not in self._flat}
-            self._equal = {name: self._equal_names(part) for name, part in ordinary.items()}
+            is_local_sgd = not self._alone and any(is_a(part, LOCAL_SGD) for part in parts.values())
+            self._equal = {name: frozenset() if is_local_sgd else self._equal_names(part) for name, part in ordinary.items()}
             named = [(names, unwrap(parts[part])) for part, names in self._equal.items()]
             self._replicated = {
                 id(p) for names, module in named for name, p in module.named_parameters(remove_duplicate=False) if name in names
             }
             self._weights = {name: weight_names(unwrap(parts[name])) for name in self._equal}
-            self._lead = [] if self._alone else [name for name, part in parts.items() if _copies_buffers(part)]
+            self._lead = [] if self._alone else [name for name, part in parts.items() if self._equal.get(name) and _copies_buffers(part)]
             self._lora = lora_notes(parts)
         own: dict[str, Any] = {name: {} for name in sorted(self._in_engines)}
         shared, places, parts = {}, {}, self._without_engines_optimizers(parts)
@@ -336,7 +339,7 @@ class Torch:
         ddp = uncompiled(module)
         if self._alone or (is_engine(ddp) and is_replicated(ddp)):
             return frozenset(name for name, _ in named)
-        if not isinstance(ddp, DistributedDataParallel):
+        if not isinstance(ddp, DistributedDataParallel) or ddp.process_group.size() < self._world_size:
             return frozenset()
         ignored = {id(p) for name, p in ddp.module.named_parameters(remove_duplicate=False) if name in ddp.parameters_to_ignore}
         return frozenset(name for name, param in named if not isinstance(param, DTensor) and id(param) not in ignored)

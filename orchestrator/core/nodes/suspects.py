@@ -19,8 +19,8 @@ from workers.policy.verdict import KILLS
 
 LAUNCH_CAUSES = frozenset({"cannot_start", "start_timeout"})
 LOSS_CAUSES = frozenset({"agent_lost", "node_lost"})
-CAUSES = LAUNCH_CAUSES | LOSS_CAUSES | {"signal", "hang", "hardware"}
 MOVE_CAUSE = "trial_move"
+CAUSES = LAUNCH_CAUSES | LOSS_CAUSES | {"signal", "hang", "hardware", "replicas_differ"}
 HALF_LIFE_S = 3 * DAY
 STRIKE_LIFE_S = 7 * DAY
 SUSPECT_SCORE = 1 + 0.5 ** (DAY / HALF_LIFE_S)  # two jobs within a day

@@ -1,0 +1,62 @@
+"""The files with which replicas are compared. A replica is one rank's copy of the state that all ranks share.
+
+A rank keeps its newest digests in one small file. Those of its single arrays are read only after a difference.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+from keepstep.compat import StrEnum
+from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_whole
+from keepstep.protocol.sanitizing import Limits
+
+KEPT_DIGESTS = 5  # two of the first steps, a pinned step, the first separate one, and the last one
+ArrayDigests = dict[Annotated[str, Limits(300)], int]  # by path, in the order of the state
+
+
+class Occasion(StrEnum):
+    """What the rank knows about the moment of a digest."""
+
+    FIRST_STEPS = "first_steps"
+    TRAINING = "training"
+    LOCAL_STEPS = "local_steps"  # the script has switched the exchange of gradients off
+    EDITED = "edited"  # the script has changed the weights after its last step
+
+
+@dataclass(frozen=True)
+class ReplicaDigest:
+    generation: int
+    step: int
+    value: int
+    occasion: Occasion = Occasion.TRAINING
+    fingerprinted: int = 0  # arrays that were digested on a device. Values are comparable only if this is equal
+    separate_from: int | None = None  # from this step on, each snapshot holds the rank's whole replica
+
+
+def read_digests(shm: Path, rank: int) -> tuple[ReplicaDigest, ...]:
+    """Return a rank's digests, oldest first."""
+    try:
+        return tuple(read_rank_json(NodeFiles(shm).replica_digests(rank), Annotated[list[ReplicaDigest], Limits(KEPT_DIGESTS)]))
+    except (OSError, ValueError):
+        return ()
+
+
+def read_array_digests(shm: Path, rank: int, step: int) -> ArrayDigests:
+    try:
+        return dict(read_rank_json(NodeFiles(shm).array_digests(rank, step), ArrayDigests))
+    except (OSError, ValueError):
+        return {}
+
+
+def publish_digest(shm: Path, rank: int, digest: ReplicaDigest, arrays: ArrayDigests) -> None:
+    """Add a digest, and drop the oldest. Raises OSError."""
+    files = NodeFiles(shm)
+    digests = [*(old for old in read_digests(shm, rank) if old.step != digest.step), digest]
+    for old in digests[:-KEPT_DIGESTS]:
+        files.array_digests(rank, old.step).unlink(missing_ok=True)
+    write_whole(files.array_digests(rank, digest.step), json.dumps(arrays).encode())
+    write_whole(files.replica_digests(rank), json.dumps(digests[-KEPT_DIGESTS:], default=vars).encode())

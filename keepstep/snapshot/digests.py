@@ -1,0 +1,38 @@
+"""Digests every byte of a state, so that ranks can be compared. Tensors on an accelerator stay there."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from typing import Any
+
+import xxhash
+
+from keepstep.snapshot.copying import plain_address
+from keepstep.snapshot.fingerprint import fingerprints
+from keepstep.snapshot.tree import is_torch, spec_of
+
+
+def digest_bytes(data: Any) -> int:
+    return xxhash.xxh3_64_intdigest(data) >> 11  # JSON carries 53 bits
+
+
+def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], int]:
+    """Return (a digest by path, how many were taken on a device). Raises StateError for an array that no snapshot can hold."""
+    filled = [(path, array) for path, array in leaves if spec_of(path, array).size]
+    on_devices = {index: array for index, (_, array) in enumerate(filled) if is_torch(array) and not array.is_cpu}
+    found = fingerprints(on_devices) if on_devices else {}
+    digests = {}
+    for index, (path, array) in enumerate(filled):
+        digests[path] = digest_bytes(repr(found[index]).encode()) if index in found else _digest_on_host(array)
+    return digests, len(found)
+
+
+def _digest_on_host(array: Any) -> int:
+    """Read by address: after ``tensor.numpy()``, torch can never resize that tensor's storage again."""
+    import numpy as np
+
+    dense = array.detach().cpu().resolve_neg().contiguous() if is_torch(array) else np.ascontiguousarray(array)
+    if not (address := plain_address(dense)):
+        raise ValueError("the array's memory was freed")
+    return digest_bytes((ctypes.c_char * dense.nbytes).from_address(address))

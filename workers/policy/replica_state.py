@@ -1,0 +1,40 @@
+"""PURE: what a group remembers about its replicas. ``workers.policy.replicas`` has the rules."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class Remedy(StrEnum):
+    ROLL_BACK = "roll_back"
+    SEPARATE = "separate"  # each rank saves its whole replica
+    SKIP_STEP = "skip_step"  # only the last step differs
+
+
+@dataclass(frozen=True)
+class Difference:
+    generation: int
+    step: int
+    ranks: tuple[int, int]  # one with the most common replica, and one with another
+    remedy: Remedy
+    outlier: int | None = None  # a rank whose node is suspected
+    why_script: str = ""  # why the script is to blame; empty if it is not, or if replicas differ on purpose
+    evidence: str = ""  # empty until the arrays are named
+    separate_from: int | None = None  # see ``ReplicaDigest``, for all ranks
+
+
+@dataclass(frozen=True)
+class ReplicaState:
+    difference: Difference | None = None  # until a later generation has restored its state
+    retried_step: int | None = None  # of the newest difference, until replicas agree at this step or a later one
+    blames_script: bool = False
+
+    def bars(self, step: int) -> bool:
+        """Return whether the snapshots of ``step`` may mix replicas. A difference may have begun long before it showed."""
+        found = self.difference
+        if found is None:
+            return False
+        if found.remedy is Remedy.SKIP_STEP:
+            return step == found.step
+        return found.separate_from is None or step < found.separate_from

@@ -1,0 +1,137 @@
+"""PURE: compares the digests of the ranks' replicas, and decides what follows from a difference.
+
+    digests differ -> its snapshots are barred -> NameDifference -> an accident: roll back once
+                                                                 -> the script: SeparateReplicas, and train on
+
+A rank publishes its digest before it pins a step. So a barred step is never saved, and the newest checkpoint is one that agreed.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import replace
+
+from keepstep.protocol.replicas import Occasion, ReplicaDigest
+from keepstep.reasons import EventReason
+from workers.contract.messages import FailureClass
+from workers.policy.causes import Cause
+from workers.policy.checkpoint_actions import DifferenceNamed, NameDifference, SeparateReplicas
+from workers.policy.group import Group, Observation, Stage
+from workers.policy.replica_state import Difference, Remedy
+from workers.policy.verdict import Verdict
+
+Digests = Mapping[ReplicaDigest, list[int]]  # of one step, with their ranks
+ACCIDENT = "They agreed before, so a device or its memory may have made an error. The job goes back to {agreed}. You need not act"
+SCRIPT = (
+    "{why}, so `{command}` probably trains another model on each rank. Training goes on, and KeepStep saves each rank's own copy from now "
+    "on. Check that all ranks exchange gradients and make the same update: call the DDP wrapper, not the module inside it. "
+    "Then continue from {agreed}"
+)
+EDITED = "step {step} is not saved, because the script changed the weights of only some ranks after it. Change them on all ranks"
+
+
+def judge_digests(digests: Digests, ranks_per_node: int, may_repair: bool) -> Difference | None:
+    """Return how the replicas of one step differ. None if they agree, or cannot be compared."""
+    by_value: dict[int, list[int]] = defaultdict(list)
+    for digest, ranks in digests.items():
+        by_value[digest.value] += ranks
+    if len(by_value) == 1 or len({digest.fingerprinted for digest in digests}) > 1:
+        return None
+    usual, *others = sorted(by_value.values(), key=lambda ranks: (-len(ranks), min(ranks)))
+    outliers = [rank for ranks in others for rank in ranks]
+    has_majority = len(usual) > len(outliers)
+    first, occasions = next(iter(digests)), {digest.occasion for digest in digests}
+    found = Difference(first.generation, first.step, (min(usual), min(outliers)), Remedy.SEPARATE)
+    if Occasion.EDITED in occasions:
+        return replace(found, remedy=Remedy.SKIP_STEP) if first.separate_from is None else None
+    if occasions == {Occasion.LOCAL_STEPS}:
+        return found
+    if Occasion.FIRST_STEPS in occasions:
+        return replace(found, why_script="They differ from the first steps")
+    if not may_repair or first.separate_from is not None:
+        return replace(found, why_script="They differ again after a restart")
+    if len(others) > 1 and not has_majority:
+        return replace(found, why_script="Most ranks differ")
+    is_one_node = len({rank // ranks_per_node for rank in outliers}) == 1  # a restart from memory spreads an error over its node
+    return replace(found, remedy=Remedy.ROLL_BACK, outlier=min(outliers) if has_majority and is_one_node else None)
+
+
+def compare_replicas(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[NameDifference, ...]]:
+    """Follow the digests that the agents report. Return also the task to start."""
+    for result in seen.results:
+        if isinstance(result, DifferenceNamed):
+            group = _announce(group, result.arrays, now)
+    known = group.replicas.difference
+    if known and known.evidence and any(rank.generation > known.generation and rank.restored_at for rank in group.ranks):
+        group = group.with_replicas(difference=None)
+    by_step = _collect_digests(group, seen)
+    for step in sorted(by_step):
+        if group.replicas.difference is None and sum(map(len, by_step[step].values())) == group.spec.world_size:
+            group = _compare_step(group, step, by_step[step])
+    if (found := group.replicas.difference) is None:
+        return group, ()
+    if found.separate_from is None:
+        group = group.with_replicas(difference=replace(found, separate_from=_find_separation(by_step, group.spec.world_size)))
+    task = NameDifference(found.step, found.ranks)
+    return group, () if found.evidence or task in seen.tasks else (task,)
+
+
+def _collect_digests(group: Group, seen: Observation) -> Mapping[int, Digests]:
+    by_step: dict[int, dict[ReplicaDigest, list[int]]] = defaultdict(dict)
+    for agent in seen.agents:
+        for digest, ranks in agent.status.replicas if agent.status else ():
+            if digest.generation == group.generation:
+                by_step[digest.step].setdefault(digest, []).extend(ranks)
+    return by_step
+
+
+def _compare_step(group: Group, step: int, digests: Digests) -> Group:
+    retried = group.replicas.retried_step
+    may_repair = retried is None and not group.replicas.blames_script
+    if found := judge_digests(digests, group.spec.resources.processes_per_node, may_repair):
+        return group.with_replicas(difference=found, retried_step=step)
+    return group.with_replicas(retried_step=None) if retried is not None and step >= retried else group
+
+
+def _find_separation(by_step: Mapping[int, Digests], world_size: int) -> int | None:
+    """Return the step from which all ranks save their whole replica. None until they do."""
+    pairs = (pair for digests in by_step.values() for pair in digests.items())
+    steps = {rank: digest.separate_from for digest, ranks in pairs if digest.separate_from is not None for rank in ranks}
+    return max(steps.values()) if len(steps) == world_size else None
+
+
+def name_arrays(ours: Mapping[str, int], theirs: Mapping[str, int]) -> str:
+    """Say which arrays of two replicas differ. Empty if that is unknown."""
+    paths = [path for path in {**ours, **theirs} if ours.get(path) != theirs.get(path)]
+    if not (ours and theirs and paths):
+        return ""
+    return f" in {paths[0]}" + (f" and {len(paths) - 1} more of {len(ours)} entries" if len(paths) > 1 else "")
+
+
+def _announce(group: Group, arrays: str, now: float) -> Group:
+    found = group.replicas.difference
+    if found is None or found.evidence:
+        return group
+    evidence = f"at step {found.step}, the replica of rank {found.ranks[1]} differs from that of rank {found.ranks[0]}{arrays}"
+    group = group.with_replicas(difference=replace(found, evidence=evidence))
+    stored = group.checkpoint_step or group.spec.committed_step
+    agreed = f"the checkpoint of step {stored}" if stored else "its start"
+    if found.remedy is Remedy.SKIP_STEP:
+        return group.say(now, EventReason.CHECKPOINT_FAILED, EDITED.format(step=found.step))
+    if found.remedy is Remedy.ROLL_BACK:
+        return group.say(now, EventReason.REPLICAS_DIFFER, f"{evidence}. {ACCIDENT.format(agreed=agreed)}", found.outlier)
+    if group.replicas.blames_script or not found.why_script:
+        return group
+    agreed = "a checkpoint from before they differed" if found.separate_from == 0 else agreed
+    advice = SCRIPT.format(why=found.why_script, command=" ".join(group.spec.command)[:100], agreed=agreed)
+    return group.with_replicas(blames_script=True).say(now, EventReason.REPLICAS_DIFFER, f"{evidence}. {advice}")
+
+
+def separate_replicas(group: Group, seen: Observation) -> tuple[SeparateReplicas, ...]:
+    """Return the order for replicas that go on differing, until all nodes have it."""
+    found = group.replicas.difference
+    if found is None or (found.remedy, found.generation) != (Remedy.SEPARATE, group.generation):
+        return ()
+    is_missing = any(agent.status and not agent.status.separates_replicas for agent in seen.agents)
+    return (SeparateReplicas(group.generation),) if is_missing and group.stage in (Stage.TRAINING, Stage.ENDING) else ()
