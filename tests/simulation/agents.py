@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
 
+from keepstep.protocol.replicas import ReplicaDigest
 from keepstep.protocol.report import ErrorReport, RankPhase, Source, StepTimes
 from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
 from keepstep.snapshot.neighbor import InboxAddress
@@ -119,6 +120,9 @@ class SimAgent:
     verdict: MergedVerdict | None = None
     last_verification: Verification | None = None
     pinned: int | None = None  # a step that is kept until it is in storage
+    flipped_at: int | None = None  # from this step on, its replica differs
+    separate_from: int | None = None
+    digests: dict[int, ReplicaDigest] = field(default_factory=dict)  # by step
     damaged: bool = False  # the part of the snapshot that all nodes share
     large: bool = False  # its snapshots are not verified when ranks stop
     restore: RestoreOrder | None = None
@@ -176,6 +180,14 @@ class SimAgent:
     def take_snapshot(self, step: int) -> None:
         self.snapshot, self.older = step, {step - 1, self.pinned or 0} - {0}
         self.sketch = SketchHeader(step - 1, step, self.generation, self.spec.world_size, 0.5, self.last_verification)
+
+    def replica_at(self, step: int) -> int:
+        return self.index + 1 if self.flipped_at is not None and step >= self.flipped_at else 0
+
+    def publish_digest(self, step: int) -> None:
+        since = self.separate_from if (self.separate_from or 0) <= step else None
+        digest = self.digests.get(step) or ReplicaDigest(self.generation, step, self.replica_at(step), separate_from=since)
+        self.digests = dict([*self.digests.items(), (step, digest)][-3:])
 
     def compare(self, result: Verification) -> None:
         """Give the verdict of this generation's first step."""
@@ -282,6 +294,8 @@ class SimAgent:
     def launch(self, generation: int, restore: RestoreOrder, await_step: int, neighbors: list[SimAgent], now: float) -> None:
         self.generation, self.neighbors = generation, {other.inbox: other for other in neighbors if other is not self}
         self.restore, self.fetching = restore, FetchStatus()
+        self.digests, self.separate_from = {}, None
+        self.flipped_at = self.flipped_at if self.replica_at(restore.reached_step) else None
         self.wiped = self.wiped and not restore.pending
         self.stacks_of = self.gathered = self.severed = self.received = self.verdict = None
         self.ranks = [SimRank(number, n, now, restore.step, await_step) for n, number in enumerate(self.numbers)]
@@ -307,6 +321,8 @@ class SimAgent:
             holdings=tuple(self._holding(rank, step) for rank in self.numbers for step in self.steps),
             sketches=(self.sketch,) if self.sketch and self.sketch.base_step in self.steps else (),
             verdict=self.verdict if self.ranks else None,
+            replicas=tuple((digest, self.numbers) for digest in self.digests.values()),
+            separates_replicas=self.separate_from is not None,
             staged=dict(self.staged),
             pinned={} if self.pinned is None else dict.fromkeys(self.numbers, self.pinned),
             metrics={},

@@ -13,7 +13,9 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord
 from workers.policy.checkpoint_actions import (
     BytesRead,
+    DifferenceNamed,
     Failed,
+    NameDifference,
     Prune,
     Pruned,
     ReadBack,
@@ -82,6 +84,8 @@ class SimTasks:
         self.running, self._results = {}, []
 
     def _end(self, task: Task, agents: list[SimAgent], now: float) -> Result:
+        if isinstance(task, NameDifference):
+            return DifferenceNamed(" in model/weight")
         absent = task.absent if isinstance(task, SaveCheckpoint) else ()
         away = not all(agent.answers or agent.index in absent for agent in agents)
         if away and not isinstance(task, ReadBack | Prune):

@@ -216,6 +216,8 @@ class Run:
         group = cluster.groups[key]
         if int(now) % 5 == 0:  # the fault below comes on top
             group.gets_nan()
+        if int(now * 1000) % 8 == 0:  # it draws no number, so the other faults of a seed stay
+            group.bit_flips(-1)
         match random.choice(["rank", "rank", "rank", "memory", "memory", "agent", "vanish", "silent", "coordinator"]):
             case "rank":
                 how = random.choice(FAILS)

@@ -31,7 +31,7 @@ from workers.policy.actions import (
     TerminateRanks,
     Unstage,
 )
-from workers.policy.checkpoint_actions import Prune, RequestCheckpoint, Task, Unpin
+from workers.policy.checkpoint_actions import Prune, RequestCheckpoint, SaveCheckpoint, SeparateReplicas, Task, Unpin
 from workers.policy.checkpointing import committing
 from workers.policy.group import Found, Group, Observation, SavedGroup, Stage, Stamp
 from workers.policy.locating import plan_fetches
@@ -158,6 +158,10 @@ class SimGroup:
         pins = [step for step in range(reached + 1, after + 1) if step % CHECKPOINT_EVERY == 0 or step == self.requested]
         for agent in self.agents:
             agent.pinned = agent.pinned or next(iter(pins), None)
+            if agent.pinned in pins:
+                agent.publish_digest(agent.pinned)
+            if after >= self.total:
+                agent.publish_digest(after)
         if after >= self.total:
             for rank in ranks:
                 rank.end(now, exit_code=0)
@@ -336,13 +340,24 @@ class SimGroup:
                         self._allow_restore(agent, spec)
             case RequestCheckpoint(step):
                 self.requested = step
+            case SeparateReplicas(generation):
+                for agent in reachable:
+                    if agent.generation == generation and agent.ranks:
+                        agent.separate_from = agent.separate_from or agent.ranks[0].step + 1
             case Unpin(steps):
                 for agent in reachable:
                     self._check_unpin(agent, steps)
                     agent.pinned = None if agent.pinned in steps else agent.pinned
             case _ if isinstance(action, Task):
                 self._check_prune(action.urls if isinstance(action, Prune) else ())
+                self._check_mixture(action)
                 self.tasks.start(action, now)
+
+    def _check_mixture(self, task: Task) -> None:
+        if isinstance(task, SaveCheckpoint) and all(agent.answers and task.step in agent.digests for agent in self.agents):
+            digests = [agent.digests[task.step] for agent in self.agents]
+            if len({digest.value for digest in digests}) > 1 and any(digest.separate_from is None for digest in digests):
+                self.violations.append(f"a checkpoint never mixes replicas: {self.key}, {task}")
 
     def _check_launch(self, agent: SimAgent, launch: Launch, spec: GroupSpec, now: float) -> None:
         resources = spec.resources
@@ -421,6 +436,10 @@ class SimGroup:
             rank.end(now, exit_code=1, error=BUG)
         else:
             rank.end(now, signal=9)
+
+    def bit_flips(self, position: int) -> None:
+        if len(self.agents) > 1 and (agent := self.agents[position]).ranks:
+            agent.flipped_at = agent.flipped_at or agent.ranks[0].step + 1
 
     def memory_fails(self, how: str) -> None:
         """``how``: wipe or damage."""

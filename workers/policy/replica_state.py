@@ -27,7 +27,6 @@ class Difference:
 @dataclass(frozen=True)
 class ReplicaState:
     difference: Difference | None = None  # until a later generation has restored its state
-    retried_step: int | None = None  # of the newest difference, until replicas agree at this step or a later one
     blames_script: bool = False
 
     def bars(self, step: int) -> bool:

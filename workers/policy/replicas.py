@@ -17,16 +17,17 @@ from keepstep.reasons import EventReason
 from workers.contract.messages import FailureClass
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_actions import DifferenceNamed, NameDifference, SeparateReplicas
-from workers.policy.group import Group, Observation, Stage
+from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage
 from workers.policy.replica_state import Difference, Remedy
+from workers.policy.rollback import keep_good, roll_back
 from workers.policy.verdict import Verdict
 
 Digests = Mapping[ReplicaDigest, list[int]]  # of one step, with their ranks
-ACCIDENT = "They agreed before, so a device or its memory may have made an error. The job goes back to {agreed}. You need not act"
+ACCIDENT = "They agreed before, so the hardware may have made an error. KeepStep repeats the steps since the last checkpoint"
 SCRIPT = (
     "{why}, so `{command}` probably trains another model on each rank. Training goes on, and KeepStep saves each rank's own copy from now "
     "on. Check that all ranks exchange gradients and make the same update: call the DDP wrapper, not the module inside it. "
-    "Then continue from {agreed}"
+    "Then train again from {agreed}"
 )
 EDITED = "step {step} is not saved, because the script changed the weights of only some ranks after it. Change them on all ranks"
 
@@ -68,7 +69,8 @@ def compare_replicas(group: Group, seen: Observation, now: float) -> tuple[Group
     by_step = _collect_digests(group, seen)
     for step in sorted(by_step):
         if group.replicas.difference is None and sum(map(len, by_step[step].values())) == group.spec.world_size:
-            group = _compare_step(group, step, by_step[step])
+            found = judge_digests(by_step[step], group.spec.resources.processes_per_node, _may_repair(group))
+            group = group.with_replicas(difference=found) if found else group
     if (found := group.replicas.difference) is None:
         return group, ()
     if found.separate_from is None:
@@ -86,12 +88,14 @@ def _collect_digests(group: Group, seen: Observation) -> Mapping[int, Digests]:
     return by_step
 
 
-def _compare_step(group: Group, step: int, digests: Digests) -> Group:
-    retried = group.replicas.retried_step
-    may_repair = retried is None and not group.replicas.blames_script
-    if found := judge_digests(digests, group.spec.resources.processes_per_node, may_repair):
-        return group.with_replicas(difference=found, retried_step=step)
-    return group.with_replicas(retried_step=None) if retried is not None and step >= retried else group
+def _stored_step(group: Group) -> int:
+    return group.checkpoint_step or group.spec.committed_step
+
+
+def _may_repair(group: Group) -> bool:
+    """Return whether a checkpoint has shown that the last repair worked."""
+    repaired = [rollback.bad_step for rollback in group.protection.rollbacks if rollback.cause == Cause.REPLICAS_DIFFER]
+    return not group.replicas.blames_script and all(step <= _stored_step(group) for step in repaired[-1:])
 
 
 def _find_separation(by_step: Mapping[int, Digests], world_size: int) -> int | None:
@@ -115,17 +119,29 @@ def _announce(group: Group, arrays: str, now: float) -> Group:
         return group
     evidence = f"at step {found.step}, the replica of rank {found.ranks[1]} differs from that of rank {found.ranks[0]}{arrays}"
     group = group.with_replicas(difference=replace(found, evidence=evidence))
-    stored = group.checkpoint_step or group.spec.committed_step
-    agreed = f"the checkpoint of step {stored}" if stored else "its start"
     if found.remedy is Remedy.SKIP_STEP:
         return group.say(now, EventReason.CHECKPOINT_FAILED, EDITED.format(step=found.step))
     if found.remedy is Remedy.ROLL_BACK:
-        return group.say(now, EventReason.REPLICAS_DIFFER, f"{evidence}. {ACCIDENT.format(agreed=agreed)}", found.outlier)
+        return group.say(now, EventReason.REPLICAS_DIFFER, f"{evidence}. {ACCIDENT}", found.outlier)
     if group.replicas.blames_script or not found.why_script:
         return group
-    agreed = "a checkpoint from before they differed" if found.separate_from == 0 else agreed
+    agreed = "a state from before they differed"
+    if found.separate_from != 0:  # otherwise an earlier attempt has kept that one
+        group = keep_good(group, found.step - 1)
+        agreed = f"the checkpoint of step {_stored_step(group)}, which KeepStep keeps" if _stored_step(group) else "the start"
     advice = SCRIPT.format(why=found.why_script, command=" ".join(group.spec.command)[:100], agreed=agreed)
     return group.with_replicas(blames_script=True).say(now, EventReason.REPLICAS_DIFFER, f"{evidence}. {advice}")
+
+
+def repair_replicas(group: Group, now: float) -> Decision | None:
+    """Roll all ranks back after an accident, because the outlier's gradients have reached the others. None: there was none."""
+    found = group.replicas.difference
+    if found is None or (found.remedy, found.generation) != (Remedy.ROLL_BACK, group.generation):
+        return None
+    if not found.evidence:
+        return Decision(group, (), "NamingDifference", now + REPEAT_S)
+    verdict = Verdict(FailureClass.INFRASTRUCTURE, Cause.REPLICAS_DIFFER, found.outlier, found.evidence, "replicas_differ", now)
+    return roll_back(group, now, verdict, found.step - 1, found.step)
 
 
 def separate_replicas(group: Group, seen: Observation) -> tuple[SeparateReplicas, ...]:

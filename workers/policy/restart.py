@@ -58,7 +58,7 @@ from workers.policy.own_checkpoints import blame_checkpoint
 from workers.policy.protection import judge_protection, remember_protection
 from workers.policy.repeating import find_wrong_ending, release_held, warn_if_interrupted
 from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
-from workers.policy.replicas import compare_replicas, separate_replicas
+from workers.policy.replicas import compare_replicas, repair_replicas, separate_replicas
 from workers.policy.restoring import locate, stage
 from workers.policy.rollback import finish_rollback
 from workers.policy.serving import needed, restart_after, tend_restarts
@@ -217,6 +217,8 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
         return Decision(group, (TerminateRanks(group.generation),), "EndRequested", now + end.grace_s)
     if (refusal := judge_protection(group, ranks, now)) is not None:
         return fail(group, now, refusal)
+    if (repair := repair_replicas(group, now)) is not None:
+        return repair
     judged = (*ranks, *needed(group, ranks))
     disturbed, verdict = disturbance(group, seen, now), judge(judged)
     if disturbed is not None and (verdict is None or all(secondary(r) for r in judged if failed(r))):

@@ -38,6 +38,7 @@ TITLES = {
     "cannot_prepare": "A node could not prepare the job",
     "cannot_start": "The script could not start",
     "launch_timeout": "Ranks did not start in time",
+    "replicas_differ": "Replicas differed",
     "stale_state": "The state to restore disappeared",
     "group_lost": "The whole attempt was lost",
     "start_timeout": "Nodes were not ready in time",

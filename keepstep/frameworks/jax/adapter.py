@@ -45,7 +45,7 @@ NOT_JOINED = (
     "Join their batches with jax.make_array_from_process_local_data, as in docs/tutorial/jax.md"
 )
 COPIES_DIFFER = (
-    "JAX treats {path} as equal on all ranks, but it differs between ranks {rank} and {other}. A checkpoint keeps only one copy. "
+    "JAX treats {path} as equal on all ranks, but it differs between ranks {rank} and {other}. "
     "Use the same seed on all ranks, and join their batches with jax.make_array_from_process_local_data, as in docs/tutorial/jax.md"
 )
 ROUNDING = 1e-3  # relative; two GPUs may compute the same value with different kernels

@@ -1,0 +1,120 @@
+"""A real coordinator, agents and DDP ranks find replicas that differ."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import keepstep
+from keepstep.reasons import EventReason
+from tests.workers.local_agents import led_spec
+from workers.contract.messages import Outcome
+from workers.policy.group import Group, Stage
+
+pytestmark = pytest.mark.slow
+
+# Each rank first trains without KeepStep and without an accident, and writes down the result.
+SCRIPT = """
+import contextlib, glob, os, time, torch, keepstep
+from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+from torch.distributed.optim import PostLocalSGDOptimizer
+run, case, is_first = keepstep.start(), os.environ["CASE"], os.environ["KEEPSTEP_GENERATION"] == "0"
+
+def build():
+    torch.manual_seed(run.rank)
+    net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4), torch.nn.Linear(4, 4))
+    net.unused = torch.nn.Parameter(torch.ones(2))
+    group = torch.distributed.new_subgroups(1)[0] if case == "subgroups" else None
+    ddp = torch.nn.parallel.DistributedDataParallel(net, find_unused_parameters=True, process_group=group)
+    optimizer = torch.optim.SGD(net.parameters(), 0.1, 0.9)
+    return ddp, PostLocalSGDOptimizer(optimizer, PeriodicModelAverager(7)) if case == "post_local" else optimizer
+
+def train(ddp, optimizer, step):
+    accumulates = case == "accumulation" and step % 2
+    with ddp.no_sync() if accumulates or case == "no_sync" or (case == "post_local" and step > 11) else contextlib.nullcontext():
+        (ddp.module if case == "inner" else ddp)(torch.randn(8, 4)).square().mean().backward()
+    if not accumulates:
+        optimizer.step()
+        optimizer.zero_grad()
+
+def wait_for(pattern):
+    while not glob.glob(pattern):
+        time.sleep(0.01)
+
+ddp, optimizer = build()
+for step in range(1, 21):
+    train(ddp, optimizer, step)
+torch.save(dict(ddp.module.named_parameters()), f"undisturbed-{run.rank}")
+ddp, optimizer = build()
+run.restore(model=ddp, optimizer=optimizer)
+while (step := run.steps + 1) <= 20:
+    if case in ("inner", "no_sync") and step == 5:
+        wait_for(os.environ["KEEPSTEP_SHM"] + "/separate-replicas")
+    if step == 14:
+        wait_for("../checkpoints/step-*/manifest.json")
+    train(ddp, optimizer, step)
+    if is_first and (step, run.rank) == (15, 1):
+        if case == "flip":
+            ddp.module[2].weight.data.view(torch.int32)[0, 0] ^= 1 << 20
+        if case == "inner":
+            os.kill(os.getpid(), 9)
+    if case in ("inner", "no_sync"):
+        torch.distributed.barrier()
+    run.step()
+if case == "ema" and run.rank == 0:
+    for weight in ddp.parameters():
+        weight.data.mul_(0.5)
+"""
+Train = Callable[..., Group]
+
+
+@pytest.fixture
+def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
+    """Return a function that runs a job, and checks that its final checkpoint has the undisturbed weights of each rank."""
+    import torch
+
+    from tests.workers.local_group import coordinated
+
+    async def main(case: str, nodes: int = 1, ranks: int = 2) -> Group:
+        fields: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "every_steps": 12, "env": {"CASE": case}}
+        async with coordinated(led_spec(tmp_path, nodes, processes_per_node=ranks // nodes, **fields), monkeypatch, SCRIPT) as local:
+            await local.until(lambda: local.coordinator.group.stage is Stage.ENDED, 240)
+            group = local.coordinator.group
+        assert (group.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 20), [event.message for event in group.events]
+        for rank in range(ranks):
+            saved = keepstep.load(group.checkpoints[-1].url, rank=rank).read()
+            assert all(saved[name].equal(weight) for name, weight in torch.load(tmp_path / "work" / f"undisturbed-{rank}").items())
+        return group
+
+    return lambda *args: asyncio.run(main(*args))
+
+
+def list_alarms(group: Group) -> list[str]:
+    return [event.message for event in group.events if event.reason == EventReason.REPLICAS_DIFFER]
+
+
+@pytest.mark.parametrize(("nodes", "ranks", "blamed"), [(2, 2, None), (1, 3, 1)])
+def test_a_flipped_bit_is_repaired(train: Train, nodes: int, ranks: int, blamed: int | None) -> None:
+    group = train("flip", nodes, ranks)
+    (alarm,) = list_alarms(group)
+    assert "rank 1 differs from that of rank 0 in model/2.weight" in alarm
+    assert [(i.cause, i.blamed_rank, i.resumed_step) for i in group.incidents] == [("replicas_differ", blamed, 12)]
+
+
+def test_a_script_that_bypasses_ddp_is_named_and_resumes_exactly(train: Train) -> None:
+    group = train("inner")
+    (alarm,) = list_alarms(group)
+    assert all(words in alarm for words in ("at step 3", "model/0.weight", "python train.py"))
+    assert [(i.cause, i.restored_from) for i in group.incidents] == [("signal", "memory")]
+
+
+@pytest.mark.parametrize(
+    "case", ["ema", *(pytest.param(case, marks=pytest.mark.exhaustive) for case in ("accumulation", "no_sync", "post_local", "subgroups"))]
+)
+def test_state_that_differs_on_purpose_gives_no_alarm(train: Train, case: str) -> None:
+    group = train(case)
+    assert (list_alarms(group), group.incidents) == ([], ())
