@@ -80,6 +80,7 @@ class NodeShare:
     elastic: bool = False
     nan_bytes: int = 0  # size of its arrays that contain NaN
     replica_xxh3: str = ""  # of the block checksums of all shared arrays on this node
+    has_digests: bool = False  # its ranks have published digests of their replicas at this step
 
 
 @dataclass(frozen=True)

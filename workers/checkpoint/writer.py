@@ -15,6 +15,7 @@ from pathlib import Path
 
 import xxhash
 
+from keepstep.protocol.replicas import read_digests
 from keepstep.snapshot.file_index import FilePlan, RunningSums, plan_file
 from keepstep.snapshot.format import (
     COMMITTED,
@@ -101,7 +102,8 @@ def write_share(
         nan, trees = sum(file.nan_bytes() for file in files), [part.slot.tree for part in own]
         replica = xxhash.xxh3_64_hexdigest(b"".join(part.slot.sums for part in shared))
     agreed = xxhash.xxh3_64_hexdigest(json.dumps([vars(tree), sorted(tied.items())]).encode())
-    return NodeShare(node_index, node_count, list(ranks), entries, agreed, is_finite(trees), allows_elastic(trees), nan, replica)
+    digested = all(any((d.generation, d.step) == (generation, step) for d in read_digests(shm, rank)) for rank in ranks)
+    return NodeShare(node_index, node_count, list(ranks), entries, agreed, is_finite(trees), allows_elastic(trees), nan, replica, digested)
 
 
 def _shared_files(parts: Sequence[PinnedPart], tied: Mapping[str, str], listed: Set[str], node_index: int, node_count: int) -> list[_File]:
@@ -149,7 +151,7 @@ def commit(
     root = open_folder(storage_url).child(FOLDER)
     folder = root.child(folder_name(step, attempt, generation, is_base))
     nodes, files = merge(shares, world_size)
-    if any(share.replica_xxh3 != shares[0].replica_xxh3 for share in shares if len(share.ranks) == len(shares[0].ranks)):
+    if _mixes_replicas(shares):
         raise UnusableSnapshot("the nodes' replicas differ, and a checkpoint would mix them. The previous checkpoint is intact")
     places = [folder, root.child(FROZEN)] if any(is_frozen(file.name) for file in files) else [folder]
     sizes = {file.name: file.size for place in places for file in place.files()}
@@ -168,6 +170,12 @@ def commit(
         if root.size(COMMITTED) is None:
             root.write(COMMITTED, [])
     return record_of(manifest, folder.url, size)
+
+
+def _mixes_replicas(shares: Sequence[NodeShare]) -> bool:
+    """Compare an ordinary snapshot by its blocks. Digests are better: they cover each rank, and leave out stages that have ended."""
+    comparable = {share.replica_xxh3 for share in shares if len(share.ranks) == len(shares[0].ranks)}
+    return len(comparable) > 1 and not all(share.has_digests for share in shares)
 
 
 class Abandoned(StateError):

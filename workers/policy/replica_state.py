@@ -29,6 +29,11 @@ class ReplicaState:
     difference: Difference | None = None  # until a later generation has restored its state
     blames_script: bool = False
 
+    def compares(self, step: int) -> bool:
+        """Return whether a difference at ``step`` would be a new one."""
+        found = self.difference
+        return found is None or (found.remedy is Remedy.SKIP_STEP and bool(found.evidence) and step > found.step)
+
     def bars(self, step: int) -> bool:
         """Return whether the snapshots of ``step`` may mix replicas. A difference may have begun long before it showed."""
         found = self.difference

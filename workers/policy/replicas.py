@@ -68,7 +68,7 @@ def compare_replicas(group: Group, seen: Observation, now: float) -> tuple[Group
         group = group.with_replicas(difference=None)
     by_step = _collect_digests(group, seen)
     for step in sorted(by_step):
-        if group.replicas.difference is None and sum(map(len, by_step[step].values())) == group.spec.world_size:
+        if group.replicas.compares(step) and sum(map(len, by_step[step].values())) == group.spec.world_size:
             found = judge_digests(by_step[step], group.spec.resources.processes_per_node, _may_repair(group))
             group = group.with_replicas(difference=found) if found else group
     if (found := group.replicas.difference) is None:
