@@ -55,8 +55,10 @@ class Groups(Protocol):
         the newest training state to storage. ``will_resume``: also save what verifies that resume."""
         ...
 
-    def remove(self, job_id: str, attempt: int, fence: int) -> bool:
-        """Remove the group's actors, placement group and shared memory. Return False if something is left; then call it again."""
+    def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
+        """Remove the group's actors, placement group and shared memory. Return False if something is left; then call it again.
+
+        ``keep_snapshots``: its shared memory stays for the next attempt."""
         ...
 
     def profile(self, job_id: str, attempt: int, profile: Profile) -> None:

@@ -37,6 +37,13 @@ class NodeFiles:
     def parity(self, local_rank: int | str, slot: int | str) -> Path:
         return self.shm / f"parity-{local_rank}-{slot}"
 
+    def lineage(self) -> Path:
+        return self.shm / "lineage.json"
+
+    def inbox(self, rank: int | str, slot: int | str) -> Path:
+        """A message from a rank of the previous node, in case the agent is killed."""
+        return self.shm / f"inbox-{rank}-{slot}"
+
     def restore_pending(self) -> Path:
         """While this file exists, the snapshots to restore are not complete and verified on all nodes."""
         return self.shm / "restore-pending"
@@ -98,7 +105,7 @@ class NodeFiles:
         """Exists if a rank has found its snapshots removed, until the agent has seen it."""
         return self.shm / "slots-replaced"
 
-    def sketch(self, rank: int, slot: int) -> Path:
+    def sketch(self, rank: int | str, slot: int | str) -> Path:
         return self.shm / f"sketch-{rank}-{slot}"
 
     def verification(self, rank: int) -> Path:
@@ -146,11 +153,11 @@ class NodeFiles:
         return self.shm / f"held-{staged}"
 
 
-def read_rank_file(file: Path) -> bytes:
-    """Return the first MAX_FILE_BYTES of a file that a rank can replace. Raises OSError, also for a link or a pipe."""
+def read_rank_file(file: Path, limit: int = MAX_FILE_BYTES) -> bytes:
+    """Return the first ``limit`` bytes of a file that a rank can replace. Raises OSError, also for a link or a pipe."""
     opened = os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
-        return os.pread(opened, MAX_FILE_BYTES, 0)
+        return os.pread(opened, limit, 0)
     finally:
         os.close(opened)
 

@@ -45,6 +45,7 @@ class RemoveGroup:
 
     job_id: str
     attempt: int
+    keep_snapshots: bool = False  # for the next attempt
 
 
 Action = CreateGroup | GrantNodes | EndGroup | RemoveGroup

@@ -41,6 +41,21 @@ class Claim:
 
 
 @dataclass(frozen=True)
+class SnapshotSite:
+    """The newest generation that has trained with snapshots. ``nodes``: their names, in the order of their ranks."""
+
+    attempt: int
+    generation: int
+    nodes: tuple[str, ...]
+    waits_since: float | None = None  # for these nodes; None unless the attempt was lost unsaved
+    ready_nodes: int = 0  # the most that the cluster has had since then
+
+    @property
+    def is_kept(self) -> bool:
+        return self.waits_since is not None
+
+
+@dataclass(frozen=True)
 class Turn:
     """A job's state in the scheduler."""
 
@@ -55,3 +70,9 @@ class Turn:
     held_since: float | None = None  # while it has a hold, but still runs
     retry_at: float | None = None  # it keeps losing attempts, and stays out of the queue until then
     node_history: NodeHistory = field(default_factory=NodeHistory)
+    site: SnapshotSite | None = None
+
+    @property
+    def kept(self) -> SnapshotSite | None:
+        """Where the snapshots of a lost attempt wait for the next one."""
+        return self.site if self.site and self.site.is_kept else None

@@ -99,6 +99,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         committed_step=job.stored_step or 0,
         origin=job.origin,
         follows_failure=bool(job.open_incidents),
+        inherits=(job.turn.kept.attempt, job.turn.kept.generation) if job.turn.kept else None,
         roles=spec.roles.by_rank if spec.roles else (),
         runtime=None if spec.runtime is None else _section(RuntimeSpec, spec.runtime),
         inputs=tuple(_input(name, source, job.chain, roots) for name, source in spec.inputs.items()),

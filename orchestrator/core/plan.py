@@ -13,6 +13,7 @@ from orchestrator.core.actions import JobStep, Plan, RemoveGroup
 from orchestrator.core.grants import grant_nodes, with_claim_event
 from orchestrator.core.group_spec import Roots
 from orchestrator.core.holds import hold
+from orchestrator.core.kept_snapshots import spare_snapshots, tend_snapshots
 from orchestrator.core.ledger.booking import book
 from orchestrator.core.model import Job, World
 from orchestrator.core.pauses import watch_pause
@@ -36,17 +37,18 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False) -> P
                 steps[job.id] = without_group.held_up(job, world.attempts.get(job.id), problem, now)
             continue
         try:
-            steps[job.id] = _decide(job, world, now, roots)
+            steps[job.id] = tend_snapshots(_decide(job, world, now, roots), world.nodes, now)
         except Exception as error:
             broken[job.id] = f"KeepStep cannot decide what to do with this job and leaves it alone: {type(error).__name__}: {error}"
     waiting = [step.job for step in steps.values() if waits(step.job) and not step.changed]
     decided = decide_queue(_after(world, steps, broken), waiting, now)
     steps |= _share_nodes(steps, world, decided, now, roots)
     broken |= _add_bookings(steps, world, now, book_all)
+    owners = {job.id: job for job in world.jobs if job.id in orphaned}
     return Plan(
         steps=tuple(watch_pause(step, now) for step in steps.values()),
         look_again_at=min((step.job.look_again_at for step in steps.values() if step.job.look_again_at is not None), default=None),
-        sweep=tuple(RemoveGroup(*key) for key in sorted(world.orphaned_groups)),
+        sweep=tuple(spare_snapshots(RemoveGroup(*key), owners.get(key[0])) for key in sorted(world.orphaned_groups)),
         broken=broken,
         demand=decided.demand,
     )

@@ -64,7 +64,7 @@ def place(job: Job, attempt: Attempt | None, placement: Placement, now: float, r
     _start_clock(d)
     d.learn(turn=replace(job.turn, claim=None))
     names = ", ".join(node.label for node in placement.nodes)
-    d.job_is(JobState.STARTING, Reason.PLACED, f"starting attempt {new.number} on {names}", attempt=new.number)
+    d.job_is(JobState.STARTING, Reason.PLACED, f"starting attempt {new.number} on {names}{placement.remark}", attempt=new.number)
     d.do(creation(d.job, new, roots))
     return d.step()
 

@@ -53,7 +53,7 @@ class NoCluster:
     def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
         raise Unavailable("ray: no response")
 
-    def remove(self, job_id: str, attempt: int, fence: int) -> bool:
+    def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
         raise Unavailable("ray: no response")
 
     def stacks(self, job_id: str, attempt: int) -> dict[int, str]:

@@ -47,11 +47,11 @@ def assert_replaced(job: Job, count: int, node_id: str) -> None:
     assert incident["lost_steps"] <= 1  # 1 if the node died between the end of a step and its snapshot
 
 
-def finish(job: Job) -> int:
+def finish(job: Job, attempts: int = 1) -> int:
     """End the training, and return its last step. Every step must have used exactly the samples of an undisturbed one."""
     job.let_finish()
     ended = job.wait(120)
-    assert (ended["state"], ended["attempt"]) == ("SUCCEEDED", 1)
+    assert (ended["state"], ended["attempt"]) == ("SUCCEEDED", attempts)
     assert not (job.home / "work" / "beside").exists(), "two copies of a rank ran at the same time"
     assert not job.messages("ResumeDiffers")
     used: dict[int, dict[int, list[int]]] = defaultdict(lambda: defaultdict(list))
@@ -63,9 +63,9 @@ def finish(job: Job) -> int:
     return int(ended["step"])
 
 
-def assert_undisturbed(job: Job) -> None:
+def assert_undisturbed(job: Job, attempts: int = 1) -> None:
     """End the training. Its weights must equal, bit for bit, those of the same number of steps without any fault."""
-    steps, resources = finish(job), job.get()["spec"]["resources"]
+    steps, resources = finish(job, attempts), job.get()["spec"]["resources"]
     ranks = {"nodes": 1, "processes_per_node": resources["nodes"] * resources["processes_per_node"]}
     plain = moving(job.server, ranks, env={"STEPS": str(steps), "STEP_S": "0"})
     assert (plain.wait(120)["state"], plain.items("incidents")) == ("SUCCEEDED", [])

@@ -9,6 +9,7 @@ import os
 import shutil
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
@@ -17,6 +18,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from orchestrator.core.scheduling.returning import REJOIN_S
 from tests.cluster.conftest import SCRIPTS, Job, Server, wait_for
 from tests.cluster.deployed import BUCKET, Deployed
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts
@@ -180,6 +182,24 @@ def test_a_machine_that_only_sends_or_only_receives_is_replaced(hosts: Hosts, se
     assert_undisturbed(job)
 
 
+@pytest.mark.timeout(900)
+def test_a_job_loses_no_steps_when_the_whole_switch_is_down(hosts: Hosts, server: Deployed) -> None:
+    job, machines = moving(server, {"nodes": 2}), range(1, 2 + WORKERS)
+    for number in machines:
+        hosts.cut(number)
+    time.sleep(45)
+    for number in machines:
+        hosts.mend(number)
+    wait_for("the server answers", server._is_ready, 120)
+    incident = job.recovered(1, 400)
+    assert incident["restored_from"] == "memory"
+    assert incident["lost_steps"] <= 1
+    assert_undisturbed(job, attempts=2)
+    for number in machines:
+        assert not hosts.run(number, f"find /dev/shm -maxdepth 2 -name '{job.id}*'")
+
+
+@pytest.mark.timeout(900)
 def test_jobs_on_a_lost_machine_are_placed_again_or_cancelled_only_when_their_ranks_are_over(hosts: Hosts, server: Deployed) -> None:
     files = {"train.py": (SCRIPTS / "alone.py").read_text(), "trains.py": (SCRIPTS / "trains.py").read_text()}
     job = server.submit(
@@ -202,7 +222,7 @@ def test_jobs_on_a_lost_machine_are_placed_again_or_cancelled_only_when_their_ra
         assert not [pid for each in over if over[each] for pid in ranks[each] if psutil.pid_exists(pid)], "they end by themselves before"
         return all(over.values())
 
-    wait_for("one is placed again and one is cancelled", both_are_given_up, 120)
+    wait_for("one is placed again and one is cancelled", both_are_given_up, 120 + REJOIN_S)
     for number in machines:
         hosts.mend(number)
     incident = job.recovered(1, 180)  # a busy machine takes long to import PyTorch again

@@ -1,4 +1,4 @@
-"""The only node of a job dies: the job goes on elsewhere, from the newest checkpoint in storage."""
+"""The only node of a job dies: the job waits for it, and goes on from the snapshots that it has kept."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.slow
-def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_elsewhere(server: Server) -> None:
+def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_when_it_is_back(server: Server) -> None:
     """The coordinator dies too, so only the server's record of the group is left."""
     job = server.training(resources={"nodes": 1}, checkpoint={"every_steps": 20})
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
@@ -21,7 +21,7 @@ def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_elsewhere(server: Serv
     assert psutil.Process(coordinator).ppid() != raylet_of(job.pid(0))
     kill(raylet_of(job.pid(0)))
     kill(coordinator)
-    wait_for("the relaunch", lambda: [i for i in job.items("incidents") if i["recovery_seconds"]], 40)
+    wait_for("the relaunch", lambda: [i for i in job.items("incidents") if i["recovery_seconds"]], 90)
     job.let_finish()
     ended = job.wait()
     assert (ended["state"], ended["attempt"]) == ("SUCCEEDED", 2)
@@ -30,9 +30,9 @@ def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_elsewhere(server: Serv
     assert attempts[1]["nodes"] == first["nodes"] != attempts[2]["nodes"]
     (incident,) = job.items("incidents")
     assert incident["cause"] in ("agent_lost", "node_lost")
-    assert (incident["class"], incident["action"], incident["restored_from"]) == ("infrastructure", "relaunch", "storage")
+    assert (incident["class"], incident["action"], incident["restored_from"]) == ("infrastructure", "relaunch", "memory")
     assert incident["blamed_node"] == attempts[1]["nodes"][0]["node_id"]
-    assert incident["resumed_step"] % 20 == 0
+    assert incident["lost_steps"] <= 1
     assert incident["recovery_seconds"] > 0
     assert set(job.noted(0)) == set(range(1, max(job.noted(0)) + 1))
     job.assert_nothing_left()

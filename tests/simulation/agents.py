@@ -6,7 +6,7 @@ Ranks step together; one that ended or hangs holds up the others, and those that
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 
 from keepstep.protocol.replicas import ReplicaDigest
@@ -21,8 +21,10 @@ from workers.contract.agent_messages import (
     Copy,
     Fetch,
     FetchStatus,
+    GenerationId,
     HeldParity,
     Holder,
+    Lineage,
     Link,
     Member,
     MergedVerdict,
@@ -130,6 +132,9 @@ class SimAgent:
     copies: set[Copy] = field(default_factory=set)
     parity_group: tuple[Member, ...] = ()
     parity: HeldParity | None = None
+    lineage: Lineage | None = None
+    authors: dict[int, GenerationId] = field(default_factory=dict)  # for the checkers: who has computed each step here
+    inherited: int = 0  # likewise: the intact step that it found in its slots
     gathered: int | None = None
     wiped: bool = False  # its memory was harmed since the last launch, perhaps after the coordinator chose a state
     fetching: FetchStatus | None = None
@@ -176,9 +181,29 @@ class SimAgent:
         """Its machine went away, or its shared memory was cleaned."""
         self.snapshot = self.pinned = self.gathered = self.parity = self.sketch = None
         self.copies, self.older, self.wiped = set(), set(), True
+        self.lineage, self.authors = None, {}
+
+    def inherit(self, old: SimAgent) -> None:
+        old.ranks = []
+        old._empty_inbox()
+        old.regroup(replace(self.spec, nodes=tuple(replace(p, index=old.index if p.index == self.index else -1) for p in self.spec.nodes)))
+        for name in ("snapshot", "older", "sketch", "damaged", "large", "copies", "parity", "lineage", "authors"):
+            setattr(self, name, getattr(old, name))
+        self.inherited = 0 if self.damaged else self.snapshot or 0
+
+    def drop_snapshots(self, stale: GenerationId, successor: Lineage | None) -> None:
+        if self.living or self.lineage is None or self.lineage.generation != stale:
+            return
+        self.lineage, last = successor, successor.restored if successor else 0
+        self.older = {step for step in self.steps if step <= last}
+        self.snapshot = max(self.older, default=None)
+        self.copies = {copy for copy in self.copies if copy.step <= last}
+        self.parity = self.parity if self.parity and self.parity.step <= last else None
+        self.authors = {step: author for step, author in self.authors.items() if step <= last}
 
     def take_snapshot(self, step: int) -> None:
         self.snapshot, self.older = step, {step - 1, self.pinned or 0} - {0}
+        self.authors[step] = self.spec.attempt, self.generation
         self.sketch = SketchHeader(step - 1, step, self.generation, self.spec.world_size, 0.5, self.last_verification)
 
     def replica_at(self, step: int) -> int:
@@ -254,6 +279,9 @@ class SimAgent:
     def allow_restore(self) -> None:
         restore = self.restore
         assert restore is not None
+        restored = restore.reached_step if restore.source in (Source.MEMORY, Source.PEER) else 0
+        self.lineage = Lineage((self.spec.attempt, self.generation), self.lineage and self.lineage.generation, restored)
+        self.authors, self.inherited = {step: author for step, author in self.authors.items() if step <= restored}, 0
         self.snapshot = restore.reached_step if restore.source in (Source.MEMORY, Source.PEER) and restore.world_size is None else None
         self.older, self.pinned = {step for step in self.older if step < (self.snapshot or 0)}, restore.held_step
         self.copies, self.fetching = {copy for copy in self.copies if copy.step <= restore.reached_step}, None
@@ -266,7 +294,7 @@ class SimAgent:
         if self.unreachable_since is not None and self.ranks_ended_by is None and now - self.unreachable_since > NODE_LOST_S:
             self.ranks_ended_by = now + RANKS_END_S * ranks_outlive_node
         if self.unplugged_since is not None and now - self.unplugged_since > LEADERLESS_S:
-            self.vanishes(now)
+            self.dies(now, 0.0)
         if self.back_at is not None and now >= self.back_at and self.unreachable_since is None and self.unplugged_since is None:
             self.back_at, self.incarnation, self.ready_at = None, self.incarnation + 1, now + 0.5
         silent = [to for to, other in self.neighbors.items() if not (self.answers and other.answers and other.inbox == to)]
@@ -329,6 +357,7 @@ class SimAgent:
             fenced=self.fenced,
             copies=tuple(self.copies),
             parity=(self.parity,) if self.parity else (),
+            lineage=self.lineage,
             lineup=self.spec.lineup_hash if stopped else None,
             inbox=self.inbox,
             broken_links=self._broken(now),

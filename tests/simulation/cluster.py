@@ -10,6 +10,7 @@ from orchestrator.errors import LeaseLost, Unavailable
 from tests.simulation.checkpoint_tasks import Storage
 from tests.simulation.clock import Crash, Dice, SimClock
 from tests.simulation.group import SimGroup
+from tests.simulation.kept import KeptMemory
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant, NodePlace, StaleServer
 from workers.contract.profiles import Profile
@@ -26,6 +27,7 @@ class SimCluster:
         self.groups: dict[Key, SimGroup] = {}
         self.flaws: dict[str | int, str] = {}  # see ``SimGroup``
         self.made: dict[Key, list[SimGroup]] = {}  # including removed groups
+        self.kept = KeptMemory()
         self.down: set[str] = set()  # lost nodes
         self.unplugged: dict[str, float] = {}  # nodes without network that Ray has not lost yet: since when
         self.draining: set[str] = set()
@@ -60,6 +62,8 @@ class SimCluster:
             group = self.groups[key]
             if not group.placed and self._fits(group):
                 group.place(group.spec.nodes, now)
+                for agent in group.agents:
+                    self.kept.hand_over(agent)
             for node in self.node_ids:
                 if until := group.node_is(node, node in self.down, node in self.unplugged, now):
                     self.cut_off[key, node] = until
@@ -81,8 +85,8 @@ class SimCluster:
     # faults that the driver injects
 
     def vanish(self, key: Key) -> None:
-        """Ray loses coordinator and placement group; the ranks die with them."""
-        self._remove(key)
+        """Ray loses coordinator and placement group; the ranks die with them. Their shared memory stays."""
+        self._remove(key, keep_snapshots=True)
 
     # ports
 
@@ -122,7 +126,7 @@ class SimCluster:
 
     def existing(self) -> set[Key]:
         self._answer()
-        return set(self.groups)
+        return set(self.groups) | self.kept.search(self.clock.now())
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         self.secrets[spec.key] = dict(secrets.values)
@@ -168,13 +172,13 @@ class SimCluster:
 
         self._call(effect)
 
-    def remove(self, job_id: str, attempt: int, fence: int) -> bool:
+    def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
         if self.dice.fault(0.25):
             return False  # an agent still holds on
         group = self.groups.get((job_id, attempt))
         if group is not None and any(agent.living and agent.unplugged_since for agent in group.reserved):
             raise Unavailable("a node did not end the group's processes")
-        self._call(lambda _late: self._remove((job_id, attempt)))
+        self._call(lambda _late: self._remove((job_id, attempt), keep_snapshots))
         return (job_id, attempt) not in self.groups
 
     def left_of(self, job_id: str) -> list[Key]:
@@ -182,8 +186,10 @@ class SimCluster:
         runs = {key for (key, node), until in self.cut_off.items() if until > self.clock.now() and node in self.down}
         return sorted(key for key in runs | (self.on_call & self.groups.keys()) if key[0] == job_id)
 
-    def _remove(self, key: Key) -> None:
-        self.groups.pop(key, None)
+    def _remove(self, key: Key, keep_snapshots: bool) -> None:
+        if (group := self.groups.pop(key, None)) is not None:
+            self.kept.leave(group.everyone.values())
+        self.kept.sweep(key, keep_snapshots, self.down, self.clock.now())
         self.on_call.discard(key)
 
     def stacks(self, job_id: str, attempt: int) -> dict[int, str]:

@@ -28,6 +28,7 @@ from tests.simulation.audit import Audit
 from tests.simulation.checks import CheckedStore, Violation, check_labels, check_lost_steps, check_verdict
 from tests.simulation.clock import Crash, Dice, JumpyClock, SimClock, at_once
 from tests.simulation.cluster import SimCluster
+from tests.simulation.kept import SEARCH_INTERVAL_S
 from tests.simulation.leases import DicedLeases, add_lease
 
 ROUNDS = 45  # with faults
@@ -119,6 +120,10 @@ class Run:
             nodes -= {node for node in sorted(nodes) if self.dice.fault(0.1)}
             nodes |= {random.choice(cluster.node_ids)} if self.dice.fault(0.06) else set()
         self._unplug()
+        if self.dice.fault(0.01):  # the switch fails
+            cluster.unplugged = dict.fromkeys(cluster.node_ids, self.clock.now()) | cluster.unplugged
+        for key in sorted(cluster.groups) if self.dice.fault(0.02) else ():  # the head does
+            cluster.vanish(key)
 
     def _unplug(self) -> None:
         cluster = self.cluster
@@ -317,12 +322,21 @@ class Run:
             self.cluster.advance()
             self.turn()
             self.check_now()
+        self._search_for_orphans()
         for job_id in self.jobs:
             job, attempts = self.job(job_id), self.store.attempts(job_id)
             check_verdict(job, attempts, job_id in self.user_errors)
             check_lost_steps(job, self.store.incidents(job_id, 1000, None)[0], self.cluster.storage)
             if any(attempt.state is not AttemptState.ENDED for attempt in attempts):
                 raise Violation(f"no attempt outlives its job: {job_id}")
+
+    def _search_for_orphans(self) -> None:
+        self.clock.at += SEARCH_INTERVAL_S
+        for _ in range(10 * bool(self.cluster.kept.folders)):
+            self.clock.at += 2
+            self.turn()
+        if self.cluster.kept.folders:
+            raise Violation(f"no snapshot outlives its job: {[agent.spec.key for agent in self.cluster.kept.folders]}")
 
     def unfinished(self) -> list[Job]:
         jobs: list[Job] = self.store.open_jobs()[0]

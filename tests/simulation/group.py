@@ -12,6 +12,7 @@ from keepstep.protocol.verification import Verification
 from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, SimAgent, SimRank, lacks_old_ranks
 from tests.simulation.checkpoint_tasks import AWAY, SimTasks, Storage
 from tests.simulation.clock import Dice
+from tests.simulation.kept import is_one_history, uses_inheritance
 from workers.contract.agent_messages import CheckpointFound, FetchStatus, OutputsResult, StorageStatus
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import GroupReport, NodePlace
@@ -19,6 +20,7 @@ from workers.coordinator.shell import KEEPERS, FollowsState, Shell, patience
 from workers.policy.actions import (
     Action,
     AllowRestore,
+    DropSnapshots,
     FetchState,
     Launch,
     PauseRanks,
@@ -326,6 +328,9 @@ class SimGroup:
             case StageCheckpoint(url):
                 for agent in reachable:
                     agent.staged[url] = None
+            case DropSnapshots(stale, successor):
+                for agent in reachable:
+                    agent.drop_snapshots(stale, successor)
             case Unstage():
                 for agent in reachable:
                     agent.staged.clear()
@@ -366,6 +371,8 @@ class SimGroup:
             "never two live copies of a rank": not any(
                 (a.living and a.generation != launch.generation) or (a.ghosts_until > now and a.index not in spec.lineup) for a in others
             ),
+            "a state has one history": is_one_history(self.agents, launch.restore),
+            "the snapshots of a lost attempt are used": uses_inheritance(self.agents, launch.restore),
             "agents agree on the lineup": agent.spec.nodes == spec.nodes,
             "ranks run only on saved nodes": self.holds(NodePlace(agent.index, agent.node_id)),
             "a job has one agent per node": len({place.node_id for place in spec.nodes}) == len(spec.nodes),
@@ -458,6 +465,7 @@ class SimGroup:
         """Return until when ranks still run on a node that has just gone down; 0 if none do."""
         until = 0.0
         for agent in (agent for agent in self.everyone.values() if agent.node_id == node_id):
+            has_power = agent.unplugged_since is not None
             agent.unplugged_since = (agent.unplugged_since or now) if unplugged else None
             if down == (agent.unreachable_since is not None):
                 continue
@@ -465,7 +473,9 @@ class SimGroup:
             if down and agent.living and self.ranks_outlive_node:
                 fences_at = min(agent.silent_since.values(), default=self.trained_at) + agent.network_s if agent.neighbors else math.inf
                 until = agent.ghosts_until = min(now + self.dice.between(0, LEADERLESS_S), fences_at)
-            if down:
+            if down and has_power:
+                agent.dies(now, 0.0)
+            elif down:
                 agent.vanishes(now)
         return until
 

@@ -118,7 +118,7 @@ class Group:
         self.placed.clear()
         self.actors[index].died = True
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("workers.agent.supervisor.remove_folders", lambda key: None)
+            patch.setattr("workers.agent.supervisor.remove_folders", lambda key, keep_snapshots: None)
             await agent._close()
         for task in agent._tasks:
             task.cancel()

@@ -50,6 +50,7 @@ from workers.evidence.stacks import describe_ranks
 from workers.logs.retention import remove_old
 from workers.policy.actions import (
     AllowRestore,
+    DropSnapshots,
     PauseRanks,
     RestartRank,
     StageCheckpoint,
@@ -214,6 +215,7 @@ class Agent(Supervisor):
             pin(self.shm, self.ranks.numbers, order.restore.held_step)
         keep_for(self.shm, self.ranks.numbers, self.spec.world_size, restored or order.restore.step)
         drop_parity(self.shm, lambda head: head.step <= restored)
+        self.inheritance.begin(self.spec.attempt, order.generation, restored)
         self.parity = Parity(self.shm, order.parity_group, self.spec.world_size, order.generation, restored)
         self.redundancy.begin(order, restored, self.parity)
         self.survey.clear()
@@ -249,6 +251,17 @@ class Agent(Supervisor):
                 await self.staging.clear()
                 self._adopt(replace(self.spec, nodes=nodes))
                 await self._survey()
+                self._changed()
+        return self.status()
+
+    @_handles(DropSnapshots)
+    async def drop_snapshots(self, order: DropSnapshots) -> AgentStatus:
+        async with self._order:
+            lineage = self.inheritance.lineage
+            if lineage and lineage.generation == order.stale and not (self.ranks.living or self.stuck):
+                await asyncio.to_thread(self.inheritance.drop, self.ranks.numbers, order.successor)
+                await self._survey()
+                self.inheritance.record(order.successor)  # last, because a status must not show it with the old survey
                 self._changed()
         return self.status()
 
@@ -394,7 +407,7 @@ class Agent(Supervisor):
 
     @_handles(Close)
     async def close(self, order: Close) -> list[int]:
-        return await self._close()
+        return await self._close(order.keep_snapshots)
 
     async def leave(self) -> None:
         """Exit after ``close``. The caller sees the actor die."""

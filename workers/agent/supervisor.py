@@ -1,6 +1,6 @@
 """What an agent does without orders: it prepares its node, watches launcher, ranks and neighbors, and cleans up.
 
-- An agent without a coordinator ends its ranks, so that nothing leaks or trains beside its successor.
+- An agent without a coordinator ends its ranks, so that nothing leaks or trains beside its successor. Its snapshots stay.
 - So does an agent that cannot reach a neighbor, and much sooner: its ranks cannot train anyway, and another node may replace it.
 """
 
@@ -28,6 +28,7 @@ from workers.agent.coordinator_state import StateKeeper
 from workers.agent.execs import Execs
 from workers.agent.folder_watch import FolderWatch
 from workers.agent.gpu_memory import GpuMemory
+from workers.agent.inheritance import Inheritance
 from workers.agent.isolation import isolate
 from workers.agent.job_files import JobFiles
 from workers.agent.leader import Leader
@@ -111,6 +112,8 @@ class Supervisor:
         self._work: Path | None = None
         self._closed = False
         end_group(f"{spec.key}.{index}")  # remains of an earlier agent
+        self.inheritance = Inheritance(self.shm, place.name)
+        inherited = self.inheritance.take_over(spec) if index in spec.positions and not self.problem else None
         clear_staged(self.shm)
         self.keeper = StateKeeper(self.shm, isolation.key)
         secrets = Secrets(confine_variables(secrets.values, spec.resources.gpus_per_node, os.environ))
@@ -132,6 +135,8 @@ class Supervisor:
         env = node_environment(os.environ) | {MARK: self.mark, "TMPDIR": str(self.tmp)}
         changed = functools.partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
         self.preparation = Preparation(spec, place.label, self.tmp, env, secrets.values, changed)
+        if inherited:
+            MetricRecorder(self.shm, spec.storage_url, inherited.generation[0], self.ranks.mask.text, self.storage.require_mounted).drain()
         self.recorder = MetricRecorder(self.shm, spec.storage_url, spec.attempt, self.ranks.mask.text, self.storage.require_mounted)
         self.recorder.start()
         self.profiling = Profiling(self.ranks)
@@ -142,7 +147,7 @@ class Supervisor:
         self.gpu_memory = GpuMemory(self.ranks)
         self.folders = FolderWatch(self.ranks, place.label)
         self._trusted: Sequence[str] = ()
-        self.inbox = Inbox()
+        self.inbox = Inbox(self.shm)
         self.relay: Relay | None = None  # of a generation that resizes
         self.port = Port(address, self.inbox.receive)
         self.parity = Parity(self.shm)  # each launch makes a new one
@@ -306,7 +311,7 @@ class Supervisor:
         await self.leader.lost()
         if not self._closed:
             try:
-                await self._close()
+                await self._close(keep_snapshots=self.inheritance.lineage is not None)
             finally:
                 os._exit(0)
 
@@ -359,6 +364,7 @@ class Supervisor:
             copies=self.survey.copies,
             parity=self.survey.parity,
             sketches=self.survey.sketches,
+            lineage=self.inheritance.lineage,
             verdict=self.ranks.verdict(),
             replicas=self.ranks.read_replicas(),
             separates_replicas=self.ranks.separates_replicas,
@@ -415,7 +421,7 @@ class Supervisor:
             self.relay.close()
         self.relay = None
 
-    async def _close(self) -> list[int]:
+    async def _close(self, keep_snapshots: bool = False) -> list[int]:
         self._closed = True
         self.links.connect(())
         self.redundancy.end()
@@ -429,7 +435,8 @@ class Supervisor:
         self.kernels.close()
         self.gpu_memory.close()
         self.folders.held.release()
-        await asyncio.to_thread(remove_folders, f"{self.spec.key}.{self.index}")  # first, because this process may be killed at any moment
+        # First, because this process may be killed at any moment.
+        await asyncio.to_thread(remove_folders, f"{self.spec.key}.{self.index}", keep_snapshots)
         await asyncio.to_thread(self.ranks.settle)
         await self.files.settle(LOG_FLUSH_S)
         await asyncio.to_thread(self.recorder.settle)

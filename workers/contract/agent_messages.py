@@ -77,6 +77,18 @@ class Copy:
     world_size: int  # when the snapshot was taken
 
 
+GenerationId = tuple[int, int]  # (attempt, generation); an attempt may reuse the numbers of generations that the server never saw
+
+
+@dataclass(frozen=True)
+class Lineage:
+    """A node's snapshots belong to the history of ``generation``. Up to the step ``restored``, that is also the history of ``parent``."""
+
+    generation: GenerationId
+    parent: GenerationId | None = None
+    restored: int = 0
+
+
 @dataclass(frozen=True)
 class Holder:
     """A node that has a part in its snapshot of ``rank``."""
@@ -211,6 +223,7 @@ class AgentStatus:
     copies: tuple[Copy, ...] = ()  # reported as long as ``holdings``
     parity: tuple[HeldParity, ...] = ()  # the same
     sketches: tuple[SketchHeader, ...] = ()  # the same
+    lineage: Lineage | None = None
     verdict: MergedVerdict | None = None
     replicas: tuple[tuple[ReplicaDigest, tuple[int, ...]], ...] = ()  # each digest with its ranks; read after ``pinned``
     separates_replicas: bool = False  # this generation has got ``SeparateReplicas``

@@ -157,6 +157,7 @@ class GroupSpec:
     committed_step: int = 0  # newest committed checkpoint of earlier attempts, else that of ``origin``; 0: none
     origin: Origin | None = None  # used until the job has its own checkpoint
     follows_failure: bool = False  # the job has not trained since its last incident
+    inherits: tuple[int, int] | None = None  # nodes may have kept the snapshots of this (attempt, generation), or of a later one
     roles: tuple[str, ...] = ()  # by rank, the training ones first; empty: all ranks train
     warm: bool = False  # its launchers may be forks of warm launchers
     runtime: RuntimeSpec | None = None  # None: the node's own

@@ -166,3 +166,5 @@ class OpenExec(AgentOrder[str]):
 @dataclass(frozen=True)
 class Close(AgentOrder[list[int]]):
     """End everything on the node, and remove its shared memory and temporary files. Answer with the pids that did not end."""
+
+    keep_snapshots: bool = False

@@ -359,11 +359,11 @@ class Coordinator:
         except KeyError:
             raise ValueError(f"the node of rank {rank} is not ready yet; try again when the job runs") from None
 
-    async def close(self, fence: int) -> bool:
+    async def close(self, fence: int, keep_snapshots: bool = False) -> bool:
         """End all agents with their processes, and free their memory. Return whether all succeeded. The caller removes this actor."""
         self._follow_server(fence)
         self.agents.closed = True
-        left = await self.agents.call(Close(), everyone=True)
+        left = await self.agents.call(Close(keep_snapshots), everyone=True)
         await self.agents.leave()
         needs_root = self.spec.unix_user is not None  # to remove its cgroups
         return left.keys() >= node_report(self.group).held and not any(left.values()) and not needs_root

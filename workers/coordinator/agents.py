@@ -207,7 +207,7 @@ class Agents:
     async def _lost(self, index: int) -> None:
         if not self.seen[index].node_lost:
             # In an embedded cluster, all nodes are on this machine, so we can end the ranks ourselves.
-            ended = CLUSTER_MARK in os.environ and not await asyncio.to_thread(sweep, f"{self._key}.{index}")
+            ended = CLUSTER_MARK in os.environ and not await asyncio.to_thread(sweep, f"{self._key}.{index}", keep_snapshots=True)
             self.seen[index] = replace(self.seen[index], node_lost=True, ranks_ended_by=self._clock.now() + (0.0 if ended else RANKS_END_S))
             self._changed(True)
 

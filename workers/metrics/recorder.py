@@ -90,7 +90,7 @@ class MetricRecorder:
         self._lock = threading.Lock()  # for ``_buffers`` and ``_waiting``; never held while we use storage
         self._wake = threading.Event()
         self._deadline = 0.0  # set by ``close``
-        self._failing = False
+        self._failing = self._is_draining = False
         self._thread = threading.Thread(target=self._run, name="keepstep-metrics", daemon=True)
 
     def start(self) -> None:
@@ -112,6 +112,14 @@ class MetricRecorder:
         self._open_buffers()
         self._deadline = time.monotonic() + CLOSE_S
         self.flush_soon()
+
+    def drain(self) -> None:
+        """Instead of ``start``: remove the buffers that a lost attempt has left, and store their values in the background."""
+        self.close()
+        for buffer in self._buffers.values():
+            buffer.path.unlink(missing_ok=True)
+        self._is_draining = True
+        self.start()
 
     def settle(self) -> None:
         """Wait for the last flush, until at most CLOSE_S seconds after ``close``."""
@@ -149,7 +157,7 @@ class MetricRecorder:
             began |= buffer.stored < 0 < buffer.header()[FIRST_STEP]
             while self._store_segment(generation, buffer):
                 began = True
-            if generation < buffers[-1][0]:
+            if generation < buffers[-1][0] and not self._is_draining:
                 with self._lock:
                     buffer.path.unlink(missing_ok=True)
                     os.close(self._buffers.pop((generation, buffer.is_last_rank)).file)
@@ -160,7 +168,7 @@ class MetricRecorder:
 
     def _open_buffers(self) -> list[tuple[int, _Buffer]]:
         with self._lock:
-            for name in glob.glob(NodeFiles(self._shm).metrics("*").name, root_dir=self._shm):
+            for name in () if self._is_draining else glob.glob(NodeFiles(self._shm).metrics("*").name, root_dir=self._shm):
                 with contextlib.suppress(OSError, ValueError):
                     generation, is_last_rank = int(name.split("-")[1]), name.endswith("-last")
                     if (generation, is_last_rank) not in self._buffers:

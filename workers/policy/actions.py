@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from workers.contract.agent_messages import AgentStatus, OutputsResult, RestoreOrder
+from workers.contract.agent_messages import AgentStatus, GenerationId, Lineage, OutputsResult, RestoreOrder
 from workers.contract.messages import NodePlace
 from workers.contract.orders import AgentOrder
 from workers.policy.checkpoint_actions import Order, Task
@@ -92,6 +92,14 @@ class Unstage(AgentOrder[AgentStatus]):
 
 
 @dataclass(frozen=True)
+class DropSnapshots(AgentOrder[AgentStatus]):
+    """On nodes with the lineage of ``stale``, remove the steps that ``successor`` has not restored; None: all."""
+
+    stale: GenerationId
+    successor: Lineage | None
+
+
+@dataclass(frozen=True)
 class FetchState:
     """Send each node that still needs it its part of ``locating.plan_fetches``."""
 
@@ -114,5 +122,5 @@ class StoreOutputs(AgentOrder[OutputsResult]):
 
 
 RankAction = StopRanks | TerminateRanks | RestartRank | PauseRanks | TakeStacks | Launch
-StateAction = ReadCatalog | StageCheckpoint | Unstage | FetchState | AllowRestore
+StateAction = ReadCatalog | StageCheckpoint | Unstage | DropSnapshots | FetchState | AllowRestore
 Action = RankAction | StateAction | Regroup | Release | StoreOutputs | Order | Task

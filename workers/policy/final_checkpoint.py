@@ -14,6 +14,7 @@ from workers.policy.actions import Action, Regroup, StopRanks
 from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.checkpointing import busy, next_check
 from workers.policy.group import AGENT_RETURN_S, Group, Observation, Stage, gone_agents, holders
+from workers.policy.inheriting import drop_stale, has_inherited
 from workers.policy.locating import is_in_all_slots, plan_repairs, without_storage
 from workers.policy.verification import repeat_base
 
@@ -62,7 +63,8 @@ def _save_newest(group: Group, seen: Observation, now: float) -> Next:
         absent = dict.fromkeys(nodes_without_storage(group, seen), NO_STORAGE)
     seen = replace(seen, agents=tuple(a for a in seen.agents if a.index not in absent))
     newest = without_storage(group, seen, group.checkpointing.last_unusable) if seen.agents else None  # leaving nodes do not write
-    is_stored = newest is not None and newest.step <= (group.checkpoint_step or 0)
+    earlier = group.spec.committed_step if has_inherited(group, seen) else 0
+    is_stored = newest is not None and newest.step <= (group.checkpoint_step or earlier)
     last: Next = _prepare(group, seen)
     if last is None and newest is not None:
         last = _write_kept(group, seen, newest)
@@ -107,7 +109,7 @@ def _prepare(group: Group, seen: Observation) -> tuple[Action, ...] | None:
         return ()
     if any(a.status and a.status.lineup not in (None, group.spec.lineup_hash) for a in holders(group, seen)):
         return (Regroup(group.spec.lineup),)
-    return None
+    return drop_stale(group, seen) or None
 
 
 def _write_kept(group: Group, seen: Observation, newest: RestoreOrder) -> Next:

@@ -48,11 +48,16 @@ def after_loss(group: Group, seen: Observation, now: float) -> Turn:
     if group.recovery is not None and _follows_from_loss(group, verdict):
         facts = {"cause": verdict.cause.value, "kind": verdict.kind, "evidence": evidence, "hint": "", "action": FollowUp.REPLACE}
         group = amend(group, **facts, at=min(verdict.at, group.recovery.incident.at), blamed_node=verdict.node, blamed_rank=None)
-    if group.first or len(group.roster.lost) == len(group.members):
+    if group.first or len(group.roster.lost) == len(group.members) or _has_lost_all_snapshots(group):
         return lose_for(group, now, verdict, verdict.node, Reason.NODE_LOST, f"{evidence}, so the job needs other nodes")
     if group.recovery is None:
         return fail(group, now, verdict)
     return replace_nodes(group if group.stage is Stage.REPLACING else group.go(Stage.REPLACING, now), seen, now)
+
+
+def _has_lost_all_snapshots(group: Group) -> bool:
+    """Several nodes rarely die together, so they will probably return. A new attempt then finds their snapshots, and spares have none."""
+    return group.may_hold_state and not group.roster.leaving and len(group.roster.lost) == len(group.spec.nodes) > 1
 
 
 def _follows_from_loss(group: Group, verdict: Verdict) -> bool:

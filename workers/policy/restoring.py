@@ -18,6 +18,7 @@ from workers.policy.failing import disturbance, fail, stop_ranks
 from workers.policy.fetching import state_is_ready
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, all_stopped, holders
 from workers.policy.incidents import count_lost_steps, lost_text
+from workers.policy.inheriting import drop_stale, has_inherited
 from workers.policy.locating import newest_generation, report_gone, skip_damaged, without_storage
 from workers.policy.repeating import is_doubtful_repeat, plan_repeat
 from workers.policy.rollback import begin_repeat, drop_abandoned
@@ -36,8 +37,11 @@ def locate(group: Group, seen: Observation, now: float) -> Turn:
     asked = holders(group, seen) if now - group.since < STOP_LIMIT_S else seen.agents  # don't wait forever for a leaving node
     if any(a.status is None or not a.status.stopped or a.status.lineup not in (None, group.spec.lineup_hash) for a in asked):
         return Decision(group, (Regroup(group.spec.lineup),), "Regrouping", now + REPEAT_S)
+    if drops := drop_stale(group, seen):
+        return Decision(group, drops, "DroppingStaleSnapshots", now + REPEAT_S)
     newest = without_storage(group, seen)
-    if newest is not None and newest.step >= (group.checkpoint_step or 0) and not is_doubtful_repeat(group, newest.step):
+    knows_storage = not has_inherited(group, seen)
+    if knows_storage and newest is not None and newest.step >= (group.checkpoint_step or 0) and not is_doubtful_repeat(group, newest.step):
         return _launch_from(group, seen, now, newest)
     if seen.refused is not None:
         return close_group(group, now, Outcome.FAILED, Reason.STORAGE_REFUSED, seen.refused)
@@ -158,6 +162,8 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
     elif recovery is None and restore.source == Source.STORAGE:
         repeat = f", by way of step {restore.step} to verify the resume" if restore.newest_step else ""
         group = group.say(now, EventReason.RESTORING, f"resuming from the checkpoint of step {restore.reached_step}{repeat}")
+    elif restore.source in (Source.MEMORY, Source.PEER) and has_inherited(group, seen):
+        group = group.say(now, EventReason.RESTORING, f"resuming from step {restore.reached_step}, which the nodes have kept in memory")
     group = replace(
         group.go(Stage.LAUNCHING, now),
         spec=group.spec if group.spec.owns_folder else replace(group.spec, owns_folder=True),  # the listing has claimed it

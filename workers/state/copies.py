@@ -66,6 +66,10 @@ def keep_for(shm: Path, ranks: Collection[int], world_size: int, step: int) -> N
     _drop(shm, _steps(shm) - set(sorted(useful)[-KEPT_STEPS:]))
 
 
+def drop_newer(shm: Path, step: int) -> None:
+    _drop(shm, {other for other in _steps(shm) if other > step})
+
+
 def drop_other_lineups(shm: Path, ranks: Collection[int], world_size: int) -> None:
     """Remove the snapshots that were set aside. Call it once the ranks have taken newer ones."""
     _drop(shm, _of_other_lineups(shm, ranks, world_size))

@@ -63,8 +63,9 @@ def make_folders(mark: str) -> None:
 
 def record_group(mark: str) -> None:
     """As root, note a node of a group where its Unix user cannot write. It is a leftover until ``sweep``. Raises OSError."""
-    make_private(TMP)
-    (TMP / mark).mkdir(exist_ok=True)
+    for root in (SHM, TMP):  # snapshots outlive the private /tmp of a systemd unit
+        make_private(root)
+        (root / mark).mkdir(exist_ok=True)
 
 
 def group_processes(key: str) -> list[int]:
@@ -124,17 +125,19 @@ def _search_again(key: str) -> list[int]:
     return group_processes(key)
 
 
-def remove_folders(key: str) -> None:
+def remove_folders(key: str, keep_snapshots: bool = False) -> None:
     """Remove the folders of a group ``<job>.<attempt>``, or of one of its nodes, from shared memory and temporary files.
 
     Once the job has no processes left, also remove what its scripts left in shared memory under the job's id. Retries for REMOVE_TIMEOUT_S,
-    because a file created during the removal keeps its folder alive."""
+    because a file created during the removal keeps its folder alive.
+
+    ``keep_snapshots``: the folders in shared memory stay for the next attempt, and with them the job's working directory."""
     deadline = time.monotonic() + REMOVE_TIMEOUT_S
     job = key.partition(".")[0]
     ours = re.fullmatch(JOB, job) is not None  # a shorter name could match files of others
     for left in SHARED.glob(f"*{job}*") if ours and not group_processes(job) else ():
         remove_own(left)
-    roots = _roots()
+    roots = [root for root in _roots() if not (keep_snapshots and root == own(SHM))]
     while found := [one for root in roots for one in (root / key, *root.glob(f"{key}[.@]*")) if one.exists() or one.is_symlink()]:
         for folder in found:
             shutil.rmtree(temporary_folder(folder.name) if folder.is_symlink() else folder, ignore_errors=True)
@@ -143,7 +146,7 @@ def remove_folders(key: str) -> None:
         if time.monotonic() > deadline:
             break
         time.sleep(0.005)
-    if not any(any(root.glob(f"{job}.*")) for root in roots):
+    if not any(any(root.glob(f"{job}.*")) for root in _roots()):
         remove_home(job)
 
 
@@ -158,13 +161,14 @@ def _roots() -> list[Path]:
     return [root for root in (own(SHM), own(TMP)) if is_own_folder(root)]
 
 
-def _remove_isolated(key: str) -> None:
+def _remove_isolated(key: str, keep_snapshots: bool) -> None:
     """As root, remove what the groups of Unix users have left. Each user removes its own files, so its links cannot mislead root."""
     for folder in (folder for mark, folder in memory_limits.existing().items() if _belongs(mark, key)):
         memory_limits.remove(folder)
     job = key.partition(".")[0]
-    is_over = re.fullmatch(JOB, job) is not None and not group_processes(job)
-    for root, uid in (of_other_users(SHM) | of_other_users(TMP) | of_other_users(USERS_TMP)).items():
+    is_over = re.fullmatch(JOB, job) is not None and not group_processes(job) and not keep_snapshots
+    in_memory = {} if keep_snapshots else of_other_users(SHM)
+    for root, uid in (in_memory | of_other_users(TMP) | of_other_users(USERS_TMP)).items():
         with contextlib.suppress(OSError):  # the user can replace its folder at any moment
             marks = list(root.glob(f"{key}[.@]*"))
             paths = [*marks, *(root / temporary_folder(mark.name).name for mark in marks)]
@@ -188,14 +192,14 @@ def _is_own_process(pid: int) -> bool:
     return False
 
 
-def sweep(key: str) -> list[int]:
+def sweep(key: str, keep_snapshots: bool = False) -> list[int]:
     """End a group's processes on this machine and remove its folders. Returns the pids that did not end."""
     left = end_group(key)
-    remove_folders(key)
-    _remove_isolated(key)
+    remove_folders(key, keep_snapshots)
+    _remove_isolated(key, keep_snapshots)
     return left
 
 
-def clean_up_groups(keys: Sequence[str]) -> dict[str, list[int]]:
+def clean_up_groups(keys: Sequence[str], keep_snapshots: bool = False) -> dict[str, list[int]]:
     """Call ``sweep`` for each group, in this order."""
-    return {key: sweep(key) for key in keys}
+    return {key: sweep(key, keep_snapshots) for key in keys}

@@ -47,7 +47,7 @@ def head(
 ) -> None:
     """Connect several machines to a cluster. Run this on one of them, and `keepstep worker` on the others.
 
-    This runs the head of a Ray cluster. If it stops, all jobs start again from their newest checkpoints. Set RAY_USE_TLS=1,
+    This runs the head of a Ray cluster. If it stops, all jobs start again from their snapshots. Set RAY_USE_TLS=1,
     RAY_AUTH_MODE=token and the same RAY_AUTH_TOKEN on all machines, or everyone in the network can run programs on them.
     """
     from orchestrator.adapters.ray.network_node import Machine

@@ -98,8 +98,8 @@ class RayCluster:
     def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
         self.call("end", job_id, attempt, grace_s, save, fence, will_resume)
 
-    def remove(self, job_id: str, attempt: int, fence: int) -> bool:
-        return self.call("remove", job_id, attempt, fence)  # type: ignore[no-any-return]
+    def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
+        return self.call("remove", job_id, attempt, fence, keep_snapshots)  # type: ignore[no-any-return]
 
     def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
         self.call("profile", job_id, attempt, profile)

@@ -4,6 +4,7 @@
 - The id is on disk before the first process starts, so the remains of a crash can be found.
 - Each state folder has its own cluster, with separate ports, token, temporary folder and shared memory.
 - A new cluster starts only after all processes of the previous one have ended, so old and new ranks never run at the same time.
+- If a lost cluster leaves snapshots, the next one takes over its id, and with it its folders.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ _log = logging.getLogger(__name__)
 TRIES = 3  # on a busy machine; within START_S seconds
 STARTER = "orchestrator.adapters.ray.local_nodes"
 GUARD_MARK = "KEEPSTEP_PORT_GUARD"  # set on the process that holds the guards of the server's port
+RECORD = "cluster.json"
 LAST_CLUSTER = "last-cluster.json"  # the record of the cluster that was stopped last
 CERTIFICATE = "cluster.pem"  # not in /tmp, which gets cleaned: Ray reads it for each new connection
 RESTART_INTERVAL_S = 10.0  # at least, between restarts of lost nodes
@@ -101,7 +103,7 @@ def start(
     gpus_per_node = last.gpus_per_node if gpus_per_node is None else gpus_per_node
     cpus_per_node = last.cpus_per_node if cpus_per_node is None else cpus_per_node
     labels = last.labels if labels is None else labels
-    stop(state_dir)
+    stop(state_dir, keep_snapshots=True)
     state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     deadline = time.monotonic() + START_S
     for number in range(1, TRIES + 1):
@@ -121,7 +123,8 @@ def _start(state_dir: Path, nodes: int, gpus_per_node: int, cpus_per_node: int |
     """Try once to start a cluster, until ``deadline`` (monotonic). Cleans up on failure. Raises StartFailed."""
     # Not in the state folder: the paths of Ray's Unix sockets are limited to 107 bytes.
     temp_dir = tempfile.mkdtemp(prefix="keepstep-", dir="/tmp")
-    cluster = Cluster(secrets.token_hex(8), "", secrets.token_hex(32), temp_dir, nodes, gpus_per_node, cpus_per_node, labels, own_version())
+    cluster_id = lost.id if (lost := _load(state_dir)) else secrets.token_hex(8)
+    cluster = Cluster(cluster_id, "", secrets.token_hex(32), temp_dir, nodes, gpus_per_node, cpus_per_node, labels, own_version())
     _save(state_dir, cluster)
     try:
         for folder in (shared_memory(cluster.id), temporary_files(cluster.id)):  # now, before other users can learn the name
@@ -130,7 +133,7 @@ def _start(state_dir: Path, nodes: int, gpus_per_node: int, cpus_per_node: int |
         cluster = replace(cluster, certificate=str(ray_tls.write_pem(state_dir / CERTIFICATE, pem)))
         cluster = replace(cluster, address=_launch(state_dir, cluster, range(1, nodes + 1), deadline - time.monotonic()))
     except BaseException:
-        stop(state_dir)
+        stop(state_dir, keep_snapshots=True)
         raise
     _save(state_dir, cluster)
     return cluster
@@ -249,25 +252,33 @@ def _kill(processes: set[psutil.Process]) -> None:
     psutil.wait_procs(processes, timeout=KILL_INTERVAL_S)
 
 
-def stop(state_dir: Path) -> bool:
-    """End all processes of the cluster and remove its files, except for the record of its size. Returns False if there was no cluster."""
+def stop(state_dir: Path, keep_snapshots: bool = False) -> bool:
+    """End all processes of the cluster and remove its files, except for the record of its size. Returns False if there was no cluster.
+
+    ``keep_snapshots``: if it had jobs, their files and the cluster's record stay for the next cluster."""
     cluster = _load(state_dir)
     if cluster is None:
         return False
+    keeps = keep_snapshots and _can_pass_on(cluster)
     holders = _guard_holders(cluster)
     # On SIGTERM, Ray's processes wait for each other. We need nothing from their shutdown, so we send SIGKILL.
     while living := _processes(cluster.id) - holders:  # repeat: processes may have forked meanwhile
         _kill(living)
     for record in temporary_files(cluster.id).glob("job-*"):
         if is_own_folder(temporary_files(cluster.id)) and is_own_folder(record):  # see ``record_group``
-            sweep(record.name)  # its cgroup
+            sweep(record.name, keeps)  # its cgroup
     uids = of_other_users(temporary_files(cluster.id)).values()
     for uid, cgroup in memory_limits.warm_cgroups().items():
         if uid in uids:
             memory_limits.remove(cgroup)
     while living := _processes(cluster.id):  # the holders end last, when no job can take the port
         _kill(living)
-    for mark in temporary_files(cluster.id).glob("job-*"):
+    if keeps:
+        remove_own(Path(cluster.temp_dir))
+        if cluster.address:
+            _save(state_dir, cluster, LAST_CLUSTER)
+        return True
+    for mark in (*temporary_files(cluster.id).glob("job-*"), *shared_memory(cluster.id).glob("job-*")):
         remove_home(mark.name)
     for folder in folders(cluster):
         remove_own(folder)
@@ -279,6 +290,12 @@ def stop(state_dir: Path) -> bool:
             _file(state_dir).replace(state_dir / LAST_CLUSTER)
     _file(state_dir).unlink(missing_ok=True)
     return True
+
+
+def _can_pass_on(cluster: Cluster) -> bool:
+    """Return whether jobs have left shared memory, and no other user has taken the name of a folder that was cleaned."""
+    shm, tmp = shared_memory(cluster.id), temporary_files(cluster.id)
+    return is_own_folder(shm) and any(shm.glob("job-*")) and (is_own_folder(tmp) or not os.path.lexists(tmp))
 
 
 def folders(cluster: Cluster) -> tuple[Path, ...]:
@@ -397,7 +414,7 @@ def _runs(process: psutil.Process) -> bool:
 
 
 def _file(state_dir: Path) -> Path:
-    return state_dir / "cluster.json"
+    return state_dir / RECORD
 
 
 def _load(state_dir: Path) -> Cluster | None:
@@ -417,7 +434,7 @@ def _last_size(state_dir: Path) -> Cluster:
     return Cluster("", "", "", "", 1)
 
 
-def _save(state_dir: Path, cluster: Cluster) -> None:
+def _save(state_dir: Path, cluster: Cluster, name: str = RECORD) -> None:
     """Replace the record atomically. Only its owner can read it, because it holds the token."""
     temporary = _file(state_dir).with_suffix(".tmp")
     temporary.unlink(missing_ok=True)
@@ -425,4 +442,4 @@ def _save(state_dir: Path, cluster: Cluster) -> None:
         json.dump(asdict(cluster), file)
         file.flush()
         os.fsync(file.fileno())
-    temporary.replace(_file(state_dir))
+    temporary.replace(state_dir / name)

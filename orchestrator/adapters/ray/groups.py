@@ -68,7 +68,8 @@ class RayGroups:
         self._wake, self._warm = wake, warm
         self._reservations: tuple[list[str], float] = [], 0.0  # their names, and until when these serve
         self._orphans = Orphans(namespace)
-        self._sweeps = Sweeps(_begin_here, _done_here) if here else Sweeps(_begin_sweep, _swept)
+        begin, result = (_begin_here, _done_here) if here else (_begin_sweep, _swept)
+        self._sweeps = {keep: Sweeps(partial(begin, keep), result) for keep in (False, True)}  # by whether snapshots stay
         self._placed: dict[str, set[str]] = {}  # group being removed: its nodes, because its placement groups are removed first
         self._killed: dict[str, float] = {}  # group of which only killed processes are left: monotonic time since then
         self._answered: dict[tuple[str, int], Any] = {}  # group: its coordinator, if it responded last time
@@ -228,15 +229,18 @@ class RayGroups:
 
         return answer(ask, DRILL_S + 2.0)
 
-    def remove(self, job_id: str, attempt: int, fence: int) -> bool:
-        return answer(lambda: self._remove(group_key(job_id, attempt), fence), CLOSE_S + 25.0)
+    def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
+        return answer(lambda: self._remove(group_key(job_id, attempt), fence, keep_snapshots), CLOSE_S + 25.0)
 
-    def _remove(self, key: str, fence: int) -> bool:
+    def _remove(self, key: str, fence: int, keep_snapshots: bool) -> bool:
         coordinator = _coordinator(key)
         clean = False
         if coordinator is not None and _has_started(coordinator):
             with contextlib.suppress(ray.exceptions.RayError), _fenced():
-                clean = ray.get(coordinator.close.remote(fence=fence), timeout=CLOSE_S)
+                try:
+                    clean = ray.get(coordinator.close.remote(fence=fence, keep_snapshots=keep_snapshots), timeout=CLOSE_S)
+                except TypeError:  # a coordinator of 0.2
+                    clean = ray.get(coordinator.close.remote(fence=fence), timeout=CLOSE_S)
         places = reserved(key)
         self._placed.setdefault(key, set()).update(place.node_id for place in places)
         if coordinator is not None:
@@ -245,7 +249,7 @@ class RayGroups:
             ray.kill(actor)
         _each(partial(release, key), places)
         if not clean:
-            self._sweep(key, self._placed.get(key, set()))
+            self._sweep(key, self._placed.get(key, set()), keep_snapshots)
         deadline = time.monotonic() + 5.0
         while time.monotonic() < deadline:
             if _coordinator(key) is None and not _agents(key) and not reserved(key):
@@ -256,14 +260,14 @@ class RayGroups:
             time.sleep(0.05)
         return False
 
-    def _sweep(self, key: str, nodes: set[str]) -> None:
+    def _sweep(self, key: str, nodes: set[str], keep_snapshots: bool) -> None:
         """End a group's processes and free its shared memory without agents. Covers all living nodes if the group's nodes are unknown.
 
         A process that survives SIGKILL hangs in the kernel, in a driver or file system. It executes no more code, so the job can continue.
         A later search for orphans removes what it leaves behind.
         """
         living = {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
-        left, late = self._sweeps.sweep(key, {living[node] for node in nodes & living.keys() or living}, SWEEP_S)
+        left, late = self._sweeps[keep_snapshots].sweep(key, {living[node] for node in nodes & living.keys() or living}, SWEEP_S)
         killed = [f"processes {pids} on node {address} hang in the kernel after SIGKILL" for address, pids in left.items()]
         unknown = [f"node {address} did not end the group's processes within {SWEEP_S:g} s" for address in late]
         waited_s = time.monotonic() - self._killed.setdefault(key, time.monotonic()) if killed else 0.0
@@ -296,19 +300,19 @@ def _is_ours(placement_group: str) -> bool:
     return False
 
 
-def _begin_here(_: str, keys: list[str]) -> Future[dict[str, list[int]]]:
-    return _HERE.submit(clean_up_groups, keys)
+def _begin_here(keep_snapshots: bool, address: str, keys: list[str]) -> Future[dict[str, list[int]]]:
+    return _HERE.submit(clean_up_groups, keys, keep_snapshots)
 
 
 def _done_here(task: Future[dict[str, list[int]]]) -> dict[str, list[int]] | None:
     return task.result() if task.done() else None
 
 
-def _begin_sweep(address: str, keys: list[str]) -> Any:
+def _begin_sweep(keep_snapshots: bool, address: str, keys: list[str]) -> Any:
     node = living_machines().get(address)
     if node is None:
         raise Unavailable(f"node {address} has just left the cluster")
-    return start_on_node(node, clean_up_groups, keys)
+    return start_on_node(node, clean_up_groups, keys, *([True] if keep_snapshots else []))  # nodes of 0.2 take only the keys
 
 
 def _swept(task: Any) -> dict[str, list[int]] | None:

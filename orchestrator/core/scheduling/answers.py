@@ -13,6 +13,7 @@ from workers.contract.messages import NodePlace
 @dataclass(frozen=True)
 class Placement:
     nodes: tuple[NodePlace, ...]
+    remark: str = ""  # ends the job's message
 
 
 class Waiting(NamedTuple):

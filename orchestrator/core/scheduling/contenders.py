@@ -82,6 +82,7 @@ class Request(Contender):
     fewest: int = 1
     spares: int = 0  # it will ask for these later
     avoided: frozenset[str] = frozenset()  # nodes to choose last
+    preferred: frozenset[str] = frozenset()  # nodes to choose first
     longest_run_s: float = math.inf  # it then ends for certain
     claim: Claim | None = None
     replaces: bool = False  # it needs them in place of lost or draining nodes

@@ -76,15 +76,24 @@ class Pool:
         nodes = self._hold(free if kept is None else np.minimum(free, self._free - kept), need)
         return nodes & ~self.mask(barred) if barred else nodes
 
-    def take(self, need: Need, count: int, avoided: Collection[str] = (), spares: int = 0, among: Mask | None = None) -> list[str] | None:
+    def take(
+        self,
+        need: Need,
+        count: int,
+        avoided: Collection[str] = (),
+        spares: int = 0,
+        among: Mask | None = None,
+        preferred: Collection[str] = (),
+    ) -> list[str] | None:
         """Reserve room on ``count`` nodes of one domain and return their ids, or None if too few have room.
 
         Prefers the nodes with the least room left (best fit), then lower ids. Chooses ``avoided`` nodes last. Prefers a domain that also
-        has room for ``spares``. ``among``: from ``with_room``."""
+        has room for ``spares``. ``among``: from ``with_room``. ``preferred`` nodes come before the best fit."""
+        by = np.vstack([~self.mask(preferred), self._free]) if preferred else None
         fitting = self.with_room(need) if among is None else among
         for selector in need.selector.choices():
             if self.most(fitting, selector) >= count:
-                ids = self._ids(self._choose(fitting, selector, count, self.mask(avoided), spares))
+                ids = self._ids(self._choose(fitting, selector, count, self.mask(avoided), 0 if preferred else spares, by))
                 self._add(self._free, ((need, node_id) for node_id in ids), -1.0)
                 return ids
         return None

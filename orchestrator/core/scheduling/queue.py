@@ -16,6 +16,7 @@ from orchestrator.core.scheduling.demand import Demand, demand
 from orchestrator.core.scheduling.explanations import explain
 from orchestrator.core.scheduling.pool import Pool
 from orchestrator.core.scheduling.requests import holder, running_request, waiting_request
+from orchestrator.core.scheduling.returning import Returning
 from orchestrator.core.scheduling.rooms import rooms
 from orchestrator.core.scheduling.scheduler import Schedule, schedule
 from orchestrator.core.states import AttemptState
@@ -51,21 +52,27 @@ def decide_queue(world: World, waiting: Iterable[Job], now: float) -> Decided:
     if world.nodes is None:  # keep a known reason, which says more than that Ray does not answer
         silent = Waiting(Reason.UNREACHABLE, "the cluster does not answer, so no job can start")
         return Decided(answers | {job.id: silent._replace(claim=job.turn.claim) for job in queue if job.reason not in KNOWN})
+    returning = Returning(world, now)
+    awaiting = returning.await_nodes(queue)
+    answers |= awaiting
+    queue = [job for job in queue if job.id not in awaiting]
     nodes = {node.id: node for node in world.nodes}
     running = [(job, a) for job in world.jobs if (a := world.attempts.get(job.id)) is not None and a.state is not AttemptState.ENDED]
-    requests = [waiting_request(job, world.attempts.get(job.id), world.rules, now) for job in queue]
+    requests = [returning.steer(waiting_request(job, world.attempts.get(job.id), world.rules, now)) for job in queue]
     requests += filter(None, (running_request(job, attempt, world, nodes, now) for job, attempt in running))
     if not requests:
         return Decided(answers)
     # A node in a check counts as full, not as missing, so that a large job keeps its reservation.
     usable = (replace(node, free_cpus=0) if node.id in world.in_check else node for node in world.nodes)
     pool = Pool(rooms(usable, world.attempts.values(), world.groups))
+    returning.hold_room(pool, asking={job.id for job in queue})
     pending = {job.id: job for job in queue}
     requests = [_bar_suspect_nodes(one, world, pool) if one.id in pending else one for one in requests]
     holders = [holder(job, attempt, world, nodes, now) for job, attempt in running]
     decided = schedule(requests, holders, pool, {node.id: node.gpu_type or "" for node in world.nodes if node.gpus}, world.rules, now)
     jobs = {job.id: job for job in world.jobs} | pending
     found = _with_estimates(explain(decided, jobs, pending), decided, jobs, running, now)
+    found |= {job_id: returning.arrange(job_id, answer) for job_id, answer in found.items() if isinstance(answer, Placement)}
     return Decided(answers | name_closed_nodes(found, queue, world), decided, jobs, demand(decided, holders))
 
 

@@ -228,7 +228,8 @@ class _Pass:
         count = min(bid.nodes, self.pool.most(among, bid.need.selector))
         if count < request.fewest:
             return False
-        nodes = self.result.placed[request.id] = self.pool.take(bid.need, count, request.avoided, request.spares, among) or []
+        nodes = self.pool.take(bid.need, count, request.avoided, request.spares, among, request.preferred) or []
+        self.result.placed[request.id] = nodes
         self._count(request, tuple(nodes))
         return True
 

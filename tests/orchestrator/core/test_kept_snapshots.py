@@ -1,0 +1,88 @@
+"""How long nodes keep the snapshots of a lost attempt, and how the job gets back to them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from orchestrator.core.absence import Missing
+from orchestrator.core.actions import JobStep, RemoveGroup
+from orchestrator.core.claims import SnapshotSite, Turn
+from orchestrator.core.kept_snapshots import KEEP_S, tend_snapshots
+from orchestrator.core.model import Job, Node, World
+from orchestrator.core.plan import plan
+from orchestrator.core.scheduling.returning import REJOIN_S
+from orchestrator.core.states import AttemptState, Desired, JobState
+from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, node, spec
+from workers.contract.messages import Outcome
+
+ID, OTHER = "job-aaaaaaaaaaaa", job(id="job-bbbbbbbbbbbb")
+SITE = SnapshotSite(1, 0, ("d", "c"))
+KEPT = replace(SITE, waits_since=NOW - 1, ready_nodes=4)
+LOST = attempt(AttemptState.ENDED, outcome=Outcome.LOST, reason="GroupLost")
+
+
+def owner(site: SnapshotSite | None, state: JobState = JobState.PENDING, **changes: Any) -> Job:
+    return job(state, attempt=1, best_step=40, turn=Turn(site=site), spec=spec(resources={"nodes": 2, "cpus_per_node": 2}), **changes)
+
+
+def rejoined(names: str) -> tuple[Node, ...]:
+    return tuple(replace(node(name), id=f"new-{name}") for name in names)
+
+
+def message(jobs: tuple[Job, ...], names: str) -> str:
+    return plan(World(jobs, {ID: LOST}, {}, rejoined(names)), NOW, ROOTS).steps[-1].job.message
+
+
+ENDS = {
+    "lost unsaved": (owner(SITE), Outcome.LOST, "CannotStart", True),
+    "lost, but saved": (owner(SITE, checkpoint_step=40), Outcome.LOST, "CannotStart", False),
+    "it may have trained on unseen": (owner(SITE, checkpoint_step=40), Outcome.LOST, "GroupLost", True),
+    "it never took snapshots": (owner(None), Outcome.LOST, "GroupLost", False),
+    "it vanished during a suspend": (owner(SITE), None, "SuspendRequested", True),
+    "suspended": (owner(SITE), Outcome.STOPPED, "SuspendRequested", False),
+    "suspended before it used them": (owner(KEPT), Outcome.STOPPED, "SuspendRequested", True),
+    "cancelled": (owner(KEPT, desired=Desired.CANCEL), Outcome.LOST, "GroupLost", False),
+    "failed": (owner(KEPT), Outcome.FAILED, "UserError", False),
+    "a newer checkpoint needs the room": (owner(KEPT), Outcome.LOST, "NoRoomForCheckpoint", False),
+}
+
+
+@pytest.mark.parametrize(("given", "outcome", "reason", "keeps"), ENDS.values(), ids=ENDS)
+def test_which_ends_keep_snapshots(given: Job, outcome: Outcome | None, reason: str, keeps: bool) -> None:
+    step = JobStep(given, attempt(AttemptState.REMOVING, outcome=outcome, reason=reason), actions=(RemoveGroup(ID, 1),))
+    assert tend_snapshots(step, (), NOW).actions == (RemoveGroup(ID, 1, keeps),)
+
+
+@pytest.mark.parametrize(("names", "expires"), [("abcd", True), ("ab", False), ("abcde", False)], ids=["unused", "away", "just back"])
+def test_they_expire_only_if_they_are_in_the_way(names: str, expires: bool) -> None:
+    step = tend_snapshots(JobStep(owner(KEPT), LOST), rejoined(names), NOW + KEEP_S)
+    assert (step.actions, len(step.events)) == (((RemoveGroup(ID, 1),), 1) if expires else ((), 0))
+
+
+@pytest.mark.parametrize(("site", "keeps"), [(KEPT, True), (None, False)])
+def test_the_search_for_orphans_spares_them(site: SnapshotSite | None, keeps: bool) -> None:
+    world = World((owner(site),), {ID: LOST}, {}, (), orphaned_groups=frozenset({(ID, 1)}))
+    assert plan(world, NOW, ROOTS).sweep == (RemoveGroup(ID, 1, keeps),)
+
+
+PLACEMENTS = {
+    "the same nodes in the same order": ((owner(KEPT),), "abcd", "on d, c"),
+    "one is late": ((owner(KEPT),), "abc", "its newest snapshots: d"),
+    "too late": ((owner(replace(KEPT, waits_since=NOW - REJOIN_S)),), "abc", "on a, c"),
+    "others go elsewhere": ((owner(KEPT, desired=Desired.SUSPEND), OTHER), "cde", "on e"),
+    "or hear of it": ((owner(KEPT, desired=Desired.SUSPEND), OTHER), "cd", "shared memory of c"),
+}
+
+
+@pytest.mark.parametrize(("jobs", "names", "ending"), PLACEMENTS.values(), ids=PLACEMENTS)
+def test_placement(jobs: tuple[Job, ...], names: str, ending: str) -> None:
+    assert message(jobs, names).endswith(ending)
+
+
+def test_the_queue_does_not_take_nodes_that_have_rejoined() -> None:
+    awaiting = World((owner(KEPT), OTHER), {ID: LOST}, {}, rejoined("c"))
+    missing = World((owner(SITE, JobState.RUNNING), OTHER), {ID: attempt()}, {(ID, 1): absent(Missing.RAY)}, rejoined("cd"))
+    assert [plan(world, NOW, ROOTS).steps[-1].job.state for world in (awaiting, missing)] == [JobState.PENDING] * 2
