@@ -84,9 +84,9 @@ class SimCluster:
 
     # faults that the driver injects
 
-    def vanish(self, key: Key) -> None:
-        """Ray loses coordinator and placement group; the ranks die with them. Their shared memory stays."""
-        self._remove(key, keep_snapshots=True)
+    def vanish(self, key: Key, keep_snapshots: bool = True) -> None:
+        """Ray loses coordinator and placement group; the ranks die with them."""
+        self._remove(key, keep_snapshots)
 
     # ports
 

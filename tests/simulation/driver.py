@@ -235,7 +235,7 @@ class Run:
             case "agent":
                 group.agent_dies(now, back_in=random.choice([0.5, 5, 100]))
             case "vanish":
-                cluster.vanish(key)
+                cluster.vanish(key, keep_snapshots=random.random() < 0.7)
             case "silent":
                 group.silent_until = now + random.choice([1, 8, 120])
             case "coordinator":

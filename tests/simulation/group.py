@@ -372,7 +372,8 @@ class SimGroup:
                 (a.living and a.generation != launch.generation) or (a.ghosts_until > now and a.index not in spec.lineup) for a in others
             ),
             "a state has one history": is_one_history(self.agents, launch.restore),
-            "the snapshots of a lost attempt are used": uses_inheritance(self.agents, launch.restore),
+            "the snapshots of a lost attempt are used": bool(self.group.protection.rollbacks)
+            or uses_inheritance(self.agents, launch.restore),
             "agents agree on the lineup": agent.spec.nodes == spec.nodes,
             "ranks run only on saved nodes": self.holds(NodePlace(agent.index, agent.node_id)),
             "a job has one agent per node": len({place.node_id for place in spec.nodes}) == len(spec.nodes),

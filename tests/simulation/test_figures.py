@@ -43,7 +43,7 @@ def test_ranks_train_unseen_before_their_attempt_is_lost(run: Run, attempts: int
     wait(run, 15)
     stopped_at = run.clock.at
     wipe(group)
-    run.cluster.vanish(group.key)
+    run.cluster.vanish(group.key, keep_snapshots=False)
     if attempts == 2:
         until(run, lambda: (second := run.cluster.groups.get((run.jobs[0], 2))) and any(rank.step_at for rank in second.ranks))
         wipe(run.cluster.groups[run.jobs[0], 2])

@@ -254,6 +254,7 @@ class Supervisor:
                 with contextlib.suppress(OSError):  # the next look tries again; SavingOverdue reports a lasting failure
                     self._trust(self._trusted)
                     self.keeper.forget_file()
+                    self.inheritance.record(self.inheritance.lineage)
                     if rounds:
                         rounds.recreate_files()
                     await self.folders.finish_repair(cleaned)
