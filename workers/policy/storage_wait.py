@@ -13,7 +13,7 @@ from workers.contract.messages import FailureClass
 from workers.policy.actions import StopRanks
 from workers.policy.causes import Cause
 from workers.policy.ending import lose_group
-from workers.policy.failing import not_ready
+from workers.policy.failing import not_ready, unready
 from workers.policy.final_checkpoint import nodes_without_storage
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Recovery, Stage, Turn, all_stopped, gone_agents, storage_problem
 from workers.policy.incidents import new_incident, put
@@ -74,6 +74,6 @@ def _free_nodes(group: Group, seen: Observation, now: float, problem: str) -> De
     if not (is_stored or nodes_without_storage(group, seen)):
         return None
     group = replace(group, storage_wait=None)
-    if group.first and group.stage is Stage.WARMING and any(a.status and a.status.ready for a in seen.agents):  # so the node is at fault
+    if group.first and group.stage is Stage.WARMING and 0 < len(unready(seen)) < len(seen.agents):  # so the node is at fault
         return not_ready(group, seen, now, Verdict(FailureClass.INFRASTRUCTURE, Cause.CANNOT_START, None, problem, "storage", now))
     return lose_group(group, now, Reason.STORAGE_UNAVAILABLE, problem, saves=True)
