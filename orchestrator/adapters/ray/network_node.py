@@ -108,4 +108,7 @@ def _folder(chosen: Path | None) -> Iterator[Path]:
         raise Unavailable(f"--temp-dir: {error}") from error
     for old in sorted((chosen / "private" / "ray").glob(SESSIONS))[:-1]:
         shutil.rmtree(old, ignore_errors=True)
+    for socket in (chosen / "private" / "ray").glob(f"{SESSIONS}/sockets/*"):
+        if not socket.exists():  # a link of an earlier SessionFolder; Ray would choose its name, and fail to bind it
+            socket.unlink(missing_ok=True)
     yield chosen / "private" / "ray"

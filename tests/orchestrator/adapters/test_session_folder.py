@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from orchestrator.adapters.ray import network_node
 from orchestrator.adapters.ray.session import LONG_RUN_SETTINGS
 from orchestrator.adapters.ray.session_folder import MAX_DEAD_BYTES, MAX_DEAD_FILES, MAX_LOG_BYTES, SessionFolder, logs_to_remove
 
@@ -61,6 +62,14 @@ def test_living_sockets_and_certificates_come_back(tmp_path: Path, monkeypatch: 
     (sockets / "raylet").unlink()
     folder.tend()
     assert list(sockets.iterdir()) == [], "the next raylet needs that name"
+
+
+def test_a_node_that_restarts_removes_its_broken_links(tmp_path: Path) -> None:
+    (sockets := tmp_path / "private/ray/session_2026/sockets").mkdir(parents=True)
+    (sockets / "raylet").symlink_to("/proc/0/fd/3")
+    (sockets / "raylet.1").touch()
+    with network_node._folder(tmp_path):
+        assert os.listdir(sockets) == ["raylet.1"]
 
 
 def test_the_images_have_the_same_settings_for_ray() -> None:
