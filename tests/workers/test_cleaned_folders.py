@@ -1,4 +1,4 @@
-"""Real ranks train on while something cleans /dev/shm and /tmp, or while Ray kills their agent for memory."""
+"""Real ranks train on while something cleans /dev/shm and /tmp, while Ray kills their agent for memory, or over many restarts."""
 
 from __future__ import annotations
 
@@ -177,5 +177,23 @@ def test_the_incident_names_rays_memory_monitor(tmp_path: Path, monkeypatch: pyt
         await group.kill_agent(1)
         (failure,) = await group.until(lambda: messages(group, EventReason.FAILURE), WAIT_S)
         assert "Ray killed it because the node was low on memory" in failure
+
+    run(tmp_path, monkeypatch, story)
+
+
+@pytest.mark.slow
+def test_a_status_does_not_grow_with_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("workers.agent.ranks.NOTED_LAUNCHES", 2)
+
+    async def story(group: Group) -> None:
+        agent = agents_of(group)[1]
+        agent.ranks.notes.append((1, EventReason.SNAPSHOTS_DEGRADED, "0"))
+        for generation in range(1, 5):
+            agent.ranks.notes.append((1, EventReason.VARIABLE_IGNORED, str(generation)))
+            os.kill(agent.ranks.pids()[1], signal.SIGKILL)
+            await group.until(lambda new=generation: agent.ranks.generation == new, WAIT_S)
+            await train(group, 3 + generation)
+        assert [text for *_, text in agent.status().notes if text.isdigit()] == ["0", "4"]
+        assert messages(group, EventReason.SNAPSHOTS_DEGRADED) + messages(group, EventReason.VARIABLE_IGNORED) == list("01234")
 
     run(tmp_path, monkeypatch, story)

@@ -11,6 +11,7 @@ import contextlib
 import os
 import signal
 import time
+from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -63,6 +64,7 @@ LOG_FLUSH_S = 5.0  # at shutdown, for storage to accept the last output
 MAX_EARLY_EXITS = 3
 NOTE_CHARACTERS = 4000
 MAX_VARIABLE_NOTES = 5
+NOTED_LAUNCHES = 10  # whose notes each status repeats
 
 
 class Ranks:
@@ -90,6 +92,7 @@ class Ranks:
         self.error: ErrorReport | None = None  # the exception behind ``problem``
         self._failed_stores = 0  # in a row
         self.notes: list[tuple[int, EventReason, str]] = []
+        self._notes_at_launch = deque([0], maxlen=NOTED_LAUNCHES)  # their numbers
         self._reported_notes: frozenset[str] = frozenset()  # names of the ranks' notes
         self._changed = changed
         self.storage = StorageProbes(spec, index, changed)
@@ -293,6 +296,7 @@ class Ranks:
         """Start the ranks of a generation. Their pids follow later. Raises ConnectionError if the launcher has exited."""
         position = self.spec.positions[self.index]
         self.generation, self._uses_own_store, self._never_forked = order.generation, order.agent_store and position == 0, False
+        self._notes_at_launch.append(len(self.notes))
         recent = {number: rank.window.recent for number, rank in self._ranks.items()}
         self.order, self.evidence, self._ranks = order, Evidence(), {}
         self.separates_replicas = False
@@ -491,6 +495,12 @@ class Ranks:
                     rank.signs.sample(rank.report.pid, self._log_pump.progress(number), self.spec.timeouts.silence_s is not None)
         if self._read_notes() or previous != [(urgent(r.report), r.verdict) for r in self._ranks.values()]:
             self._changed()
+
+    def list_recent_notes(self) -> tuple[tuple[tuple[int, EventReason, str], ...], int]:
+        """Return the notes for a status, and how many it leaves out. Rules ask whether snapshots were ever degraded, so those stay."""
+        first = self._notes_at_launch[0]
+        lasting = dict.fromkeys(note for note in self.notes[:first] if note[1] == EventReason.SNAPSHOTS_DEGRADED)
+        return (*lasting, *self.notes[first:]), first - len(lasting)
 
     def _read_notes(self) -> bool:
         """Collect the notes of the ranks. Returns whether there are new ones."""

@@ -332,6 +332,7 @@ class Supervisor:
         stopped = self.survey.generation >= self.ranks.generation and not self.ranks.living
         if self.ranks.living:
             self._read_progress()
+        notes, notes_left_out = self.ranks.list_recent_notes()
         status = AgentStatus(
             index=self.index,
             incarnation=self.incarnation,
@@ -359,7 +360,8 @@ class Supervisor:
             doubtful_checkpoint=self.files.doubtful_checkpoint,
             stacks_of=self.ranks.evidence.asked_at,
             stacks=self.ranks.evidence.stacks,
-            notes=tuple(self.ranks.notes),
+            notes=notes,
+            notes_left_out=notes_left_out,
             jumps=tuple(self.recorder.check.warnings),
             rise=self.recorder.rise,
             copies=self.survey.copies,

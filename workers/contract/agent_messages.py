@@ -218,6 +218,7 @@ class AgentStatus:
     stacks_of: float | None = None  # the request that ``stacks`` answers
     stacks: tuple[RankStacks, ...] = ()
     notes: tuple[tuple[int, EventReason, str], ...] = ()  # events as (rank, reason, message), oldest first
+    notes_left_out: int = 0  # older ones, which a coordinator has heard before
     jumps: tuple[tuple[int, str], ...] = ()  # resumes at which a curve jumped, as (the generation before, message), oldest first
     rise: LossRise | None = None  # the newest
     copies: tuple[Copy, ...] = ()  # reported as long as ``holdings``

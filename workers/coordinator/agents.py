@@ -218,8 +218,8 @@ class Agents:
         same = known is not None and known.incarnation == status.incarnation
         if known is not None and same and known.version > status.version:
             return
-        old = len(known.notes) if known is not None and same else 0
-        for rank, reason, text in status.notes[old:]:
+        old = known.notes_left_out + len(known.notes) if known is not None and same else 0
+        for rank, reason, text in status.notes[max(0, old - status.notes_left_out) :]:
             self._say(Note(reason, text, rank, again=not old))
         for generation, text in status.jumps[len(known.jumps) if known is not None and same else 0 :]:
             self._say(Note(EventReason.CURVE_JUMPED, text, again=True, generation=generation))
