@@ -66,7 +66,7 @@ def await_checkpoints(client: Client, folder: Path) -> Iterator[float]:
     seen: set[Path] = set()
     while True:
         begun = time.monotonic()
-        new = wait_for(lambda: set(folder.glob("storage/*/checkpoints/*/manifest.json")) - seen, START_LIMIT_S, "a checkpoint")
+        new = wait_for(lambda: set(folder.glob("storage/jobs/*/checkpoints/*/manifest.json")) - seen, START_LIMIT_S, "a checkpoint")
         seen.add(min(new))
         yield time.monotonic() - begun
 
