@@ -86,6 +86,7 @@ class EventReason(StrEnum):
 
     # User actions
     MADE_PREEMPTIBLE = "MadePreemptible"  # someone ran `keepstep set --preemptible`, so the job may borrow GPUs
+    SPEC_CHANGED = "SpecChanged"  # `keepstep set` changed budgets, priority or secrets
     RESUME_REQUESTED = "ResumeRequested"  # you asked to resume the job
     DELETED = "Deleted"  # the job was deleted. Only the server's log shows this
     DRILL_INJECTED = "DrillInjected"  # `keepstep drill` caused a fault

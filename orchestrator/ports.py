@@ -46,6 +46,10 @@ class Groups(Protocol):
         """Create the placement groups and the coordinator unless they exist. Returns before they are ready."""
         ...
 
+    def revise(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
+        """Pass changed budgets and secrets to the coordinator, if there is one."""
+        ...
+
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
         """Reserve the new nodes of a running group, and pass ``grant`` to its coordinator, if it has one."""
         ...

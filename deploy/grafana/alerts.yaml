@@ -84,7 +84,7 @@ groups:
         annotations:
           summary: Nodes or processes of {{ $labels.job }} keep failing, {{ $value | printf "%.0f" }} times in the last hour.
           description: >-
-            KeepStep restarts the jobs, but a job fails when its budget is spent. `keepstep ls` shows which jobs restart most, and
+            KeepStep restarts the jobs, but a job pauses if it gains no step. `keepstep ls` shows which jobs restart most, and
             `keepstep incidents JOB --json` names the node (blamed_node). If they share a node, run `keepstep node drain`.
           runbook: docs/explanation/outages.md
 

@@ -307,6 +307,10 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         """Put a suspended job back into the queue. It continues from its newest checkpoint."""
         return self._ask(job, "resume")
 
+    def change(self, job: str, changes: Mapping[str, Any]) -> Job:
+        """Change budgets, priority or secrets of an active job or sweep, such as ``{"priority": 70, "secrets.HF_TOKEN": token}``."""
+        return cast("Job", self._server.post(_path(job), {"set": dict(changes)}, idempotent=True))
+
     def set_max_cost(self, job: str, amount: float | None) -> Job:
         """Change the cost limit of a job or a sweep; None removes it. If the old limit has suspended the job, it resumes."""
         return cast("Job", self._server.post(_path(job), {"max_cost": amount}))

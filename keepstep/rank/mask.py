@@ -30,9 +30,13 @@ class Mask:
     """Masks ``values``, each line of them, and passwords in URLs. ``doubtful`` values may not be secret, so only long ones are masked."""
 
     def __init__(self, values: Iterable[str], doubtful: Iterable[str] = ()) -> None:
+        self._secrets: list[bytes] = []
+        self.add(values, doubtful)
+
+    def add(self, values: Iterable[str], doubtful: Iterable[str] = ()) -> None:
         spelled = {s for value in values for s in _spellings(value) if len(s) >= MIN_BYTES}
         spelled |= {s for value in doubtful for s in _spellings(value) if len(s) >= LONG_BYTES}
-        self._secrets = sorted(spelled, key=lambda s: (-len(s), s))
+        self._secrets = sorted(spelled.union(self._secrets), key=lambda s: (-len(s), s))
 
     def __bool__(self) -> bool:
         return bool(self._secrets)

@@ -21,6 +21,14 @@ class CreateGroup:
 
 
 @dataclass(frozen=True)
+class ReviseGroup:
+    """Give a running group the budgets of ``spec``, and the newest values of these secrets."""
+
+    spec: GroupSpec
+    secrets: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
 class GrantNodes:
     """Reserve the new nodes of ``grant``, and pass it to the coordinator."""
 
@@ -48,7 +56,7 @@ class RemoveGroup:
     keep_snapshots: bool = False  # for the next attempt
 
 
-Action = CreateGroup | GrantNodes | EndGroup | RemoveGroup
+Action = CreateGroup | ReviseGroup | GrantNodes | EndGroup | RemoveGroup
 
 
 @dataclass(frozen=True)

@@ -69,6 +69,7 @@ class Turn:
     stays_until: float | None = None  # it could not make room, and is not asked again before this
     held_since: float | None = None  # while it has a hold, but still runs
     retry_at: float | None = None  # it keeps losing attempts, and stays out of the queue until then
+    revision: int = 0  # counts the changes of its spec and secrets, so that a running group gets each
     node_history: NodeHistory = field(default_factory=NodeHistory)
     site: SnapshotSite | None = None
 

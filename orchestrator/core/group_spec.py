@@ -90,6 +90,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
         outputs=dict(spec.outputs),
         trial=_trial(spec, first_step),
         stop_at=job.stop_at,
+        revision=job.turn.revision,
         first_generation=attempt.first_generation,
         prior_failures=job.failures,
         prior_best_step=job.best_step,

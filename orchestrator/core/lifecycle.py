@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 
 from keepstep.reasons import EventReason, Reason
 from orchestrator.core.absence import Missing
-from orchestrator.core.actions import EndGroup, JobStep, RemoveGroup
+from orchestrator.core.actions import EndGroup, JobStep, RemoveGroup, ReviseGroup
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.group_spec import Roots, creation, group_spec
 from orchestrator.core.holds import PAUSE_WITHIN_S, Hold, at_rung
@@ -332,6 +332,8 @@ def _follow(d: JobDecision, seen: ObservedGroup) -> bool:
         return True
     if shown is None:
         return True
+    if seen.report.revision is not None and seen.report.revision < d.job.turn.revision:
+        d.do(ReviseGroup(group_spec(d.job, d.attempt, seen.roots), tuple(d.job.spec.secrets)))
     state, reason, text = shown
     if state is JobState.STARTING and d.job.state in (JobState.RUNNING, JobState.RECOVERING):
         state, reason, text = JobState.RECOVERING, Reason.RECOVERING, "a new coordinator is connecting to its agents"

@@ -26,7 +26,7 @@ Views = dict[tuple[str, int], GroupView]
 
 # A new reason that an agent or a coordinator gives must be added to one of these.
 EVENT_REASONS = NOTE_REASONS | {
-    EventReason.PACKAGE_CONFLICT, EventReason.FOLDERS_CLEANED,
+    EventReason.PACKAGE_CONFLICT, EventReason.FOLDERS_CLEANED, EventReason.SPEC_CHANGED,
     EventReason.CHECKPOINT_COMMITTED, EventReason.CHECKPOINT_FAILED, EventReason.CHECKPOINT_UNVERIFIED, EventReason.COMPONENT_RESTARTED,
     EventReason.CURVE_JUMPED, EventReason.ENDING, EventReason.FAILURE, EventReason.FINISHED_WITHOUT_PROGRESS, EventReason.LONG_PAUSE,
     EventReason.MEMORY_NOT_LIMITED, EventReason.NODES_CHANGED, EventReason.NODES_CHANGING, EventReason.RECOVERED, EventReason.RESTORING,

@@ -1,4 +1,4 @@
-"""Changes the spec of a job for a retry. Changes are new values by dotted field name, such as ``resources.nodes``. PURE.
+"""Changes the spec of a job for a retry, or while it is active. Changes are new values by dotted field name. PURE.
 
 Invariant: a changed spec is validated like a new one, with the same error messages.
 """
@@ -11,11 +11,12 @@ from typing import Any
 from pydantic import ValidationError
 
 from keepstep.client.field_paths import ENTRIES, GOAL_REQUIRED, lacks_goal, split_field_name
-from orchestrator.core.spec import JobSpec, dump
+from orchestrator.core.spec import JobSpec, dump, without_values
 from orchestrator.core.spec_errors import FieldError, InvalidSpec, problems, section_of
 from orchestrator.core.spec_sections import FOLLOW_GPUS
 
 BELONGS_TO = {"strategy": "framework", "left_out": "bundle"}  # reset the first field if only the second one changes
+LIVE_FIELDS = ("priority", "restart.max_user_errors", "restart.max_infrastructure", "restart.window_hours")
 TWICE = "is changed twice; give one value"
 NOT_OF_A_RETRY = "a retry always starts from a checkpoint of its own job; choose it with `step`, or submit a new job"
 
@@ -47,6 +48,18 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
         return JobSpec.model_validate(whole)
     except ValidationError as error:
         raise InvalidSpec(*problems(error)) from error
+
+
+def with_live_changes(spec: JobSpec, changes: Mapping[str, Any]) -> tuple[JobSpec, Mapping[str, str]]:
+    """Return the spec of an active job with ``changes``, and the new values of its secrets. Raises InvalidSpec.
+
+    Secrets keep their names, because the launchers have checked those against what libraries read at import."""
+    allowed = (*LIVE_FIELDS, *(f"secrets.{name}" for name in spec.secrets))
+    if any(name not in allowed or value is None for name, value in changes.items()):  # a wrong name may be a secret's value
+        text = f"an active job takes new values only for {', '.join(allowed)}. For other changes, cancel it and use `keepstep retry --set`"
+        raise InvalidSpec(FieldError("set", text))
+    changed, values = without_values(with_changes(spec, changes))
+    return spec.model_copy(update={"priority": changed.priority, "restart": changed.restart}), values
 
 
 def _leaves(changes: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], Any]]:

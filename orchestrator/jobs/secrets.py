@@ -1,4 +1,4 @@
-"""Job secrets. They are stored encrypted, and decrypted only to start a group. A group never starts without all its job's secrets."""
+"""Job secrets. They are stored encrypted, and decrypted only for their group. A group never starts without all its job's secrets."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ def masking_warnings(values: Mapping[str, str]) -> list[str]:
 class JobSecrets:
     def __init__(self, store: Store, vault: FernetVault) -> None:
         self._store, self._vault = store, vault
-        self._problems: dict[str, str | None] = {}  # waiting job: why its secrets cannot be decrypted; a server's keys never change
+        # (waiting job, revision): why its secrets cannot be decrypted. A server's keys never change.
+        self._problems: dict[tuple[str, int], str | None] = {}
 
     def seal(self, values: Mapping[str, str]) -> str | None:
         """Encrypt secrets. None if there are none. Raises Unavailable if the server has no usable key."""
@@ -42,8 +43,8 @@ class JobSecrets:
             raise Locked(f"the database does not have {', '.join(missing)}")
         return Secrets(values)
 
-    def of_retry(self, parent: Job, names: Iterable[str], new: Mapping[str, str]) -> str | None:
-        """Return the encrypted secrets of a retry: ``new`` values, and those of ``parent`` for the other ``names``. Raises Locked,
+    def merge(self, parent: Job, names: Iterable[str], new: Mapping[str, str]) -> str | None:
+        """Return the encrypted secrets after a change: ``new`` values, and those of ``parent`` for the other ``names``. Raises Locked,
         Unavailable."""
         if not new and set(names) == set(parent.spec.secrets):
             return self._store.sealed(parent.id)
@@ -59,9 +60,10 @@ class JobSecrets:
     def locked(self, jobs: Iterable[Job]) -> dict[str, str]:
         """Return the jobs whose secrets cannot be decrypted, each with the reason. Tries each job only once."""
         before = self._problems  # another thread may replace it
-        problems = {job.id: before[job.id] if job.id in before else self._problem(job) for job in jobs if job.spec.secrets}
+        waiting = {(job.id, job.turn.revision): job for job in jobs if job.spec.secrets}
+        problems = {key: before[key] if key in before else self._problem(job) for key, job in waiting.items()}
         self._problems = problems
-        return {job_id: problem for job_id, problem in problems.items() if problem is not None}
+        return {job_id: problem for (job_id, _), problem in problems.items() if problem is not None}
 
     def _problem(self, job: Job) -> str | None:
         try:

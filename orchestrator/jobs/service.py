@@ -38,7 +38,7 @@ from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.scheduling.explanations import PLANNED_JOB_ID
 from orchestrator.core.scheduling.queue import as_reported, decide_queue
 from orchestrator.core.spec import JOB_ID, JobSpec, dump, without_values
-from orchestrator.core.spec_changes import with_changes
+from orchestrator.core.spec_changes import LIVE_FIELDS, with_changes, with_live_changes
 from orchestrator.core.spec_defaults import apply_defaults, open_fields, reopen_resources
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
@@ -65,6 +65,7 @@ from workers.checkpoint.damage import NEWEST_IS_PINNED
 from workers.contract.messages import CheckpointCheck, Incident, Origin
 
 T = TypeVar("T")
+Intent = Callable[[Job], tuple[Job, str]]  # returns the changed job and the text of its event
 _TRIES = 20  # if the reconciler changes the same job at the same time
 
 
@@ -385,11 +386,38 @@ class Service(OnBehalf):
         def wanted(job: Job) -> tuple[Job, str]:
             return replace(job, spec=job.spec.model_copy(update={"preemptible": True})), text
 
-        saved = self._intend(ref, Verb.SUSPEND, EventReason.MADE_PREEMPTIBLE, wanted)
+        return self._change_with_members(ref, EventReason.MADE_PREEMPTIBLE, wanted)
+
+    def change(self, ref: str, changes: Mapping[str, Any]) -> Job:
+        """Change budgets, priority or secrets of a job, or of a set and its active members. A job that pauses then tries at once.
+
+        Raises like ``suspend``, InvalidSpec, Forbidden, Refused ``secrets_locked``."""
+        found = self.one(ref)
+        _, values = with_live_changes(found.spec, changes)
+        if values and self.principal.user != found.user and not self.principal.is_admin:
+            raise Forbidden(f"only user {found.user} or an admin may change the secrets of job {found.id}")
+        shown = (f"{name} to {value if name in LIVE_FIELDS else 'a new value'}" for name, value in changes.items())
+        text = f"{self.principal.who} set {', '.join(shown)}"
+
+        def wanted(job: Job) -> tuple[Job, str]:
+            turn = replace(job.turn, retry_at=None, revision=job.turn.revision + 1)
+            fields = {name: value for name, value in changes.items() if name in LIVE_FIELDS}
+            return replace(job, spec=with_live_changes(job.spec, fields)[0], turn=turn), text
+
+        try:
+            self._change_with_members(found.id, EventReason.SPEC_CHANGED, wanted, values)
+        except Locked as error:
+            raise Refused("secrets_locked", f"the other secrets of job {found.id} cannot be decrypted: {error}; set all of them") from error
+        for warning in masking_warnings(values):
+            self.note(self.job(found.id), Event(found.id, self._clock.now(), str(EventReason.SECRET_NOT_MASKED), warning))
+        return self.job(found.id)
+
+    def _change_with_members(self, ref: str, reason: EventReason, wanted: Intent, secrets: Mapping[str, str] | None = None) -> Job:
+        saved = self._intend(ref, Verb.SUSPEND, reason, wanted, secrets)
         if saved.set_state is not None:
             for member_id in self._queries.active_members(saved.id):
                 with suppress(Refused):  # it is ending
-                    self._intend(member_id, Verb.SUSPEND, EventReason.MADE_PREEMPTIBLE, wanted)
+                    self._intend(member_id, Verb.SUSPEND, reason, wanted, secrets)
             self.principal.audit(target=saved.id)
         return saved
 
@@ -430,7 +458,7 @@ class Service(OnBehalf):
         request["resources"] |= dict.fromkeys(reopen_resources(spec, chosen).resources.left_open)  # they change with the nodes
         asked = hashlib.sha256(json.dumps(["retry", parent.id, step, request], sort_keys=True).encode()).hexdigest()
         try:
-            sealed = self._secrets.of_retry(parent, spec.secrets, new)
+            sealed = self._secrets.merge(parent, spec.secrets, new)
         except Locked as error:
             raise Refused("secrets_locked", f"the secrets of job {parent.id} cannot be decrypted: {error}; submit a new job") from error
         return self._add(job, event, idempotency_key, asked, sealed, new)
@@ -440,8 +468,8 @@ class Service(OnBehalf):
         check(Verb.RETRY, parent)
         return self._origins.of_retry(parent, step)
 
-    def _intend(self, ref: str, verb: Verb, reason: Reason | EventReason, wanted: Callable[[Job], tuple[Job, str]]) -> Job:
-        """Save what a user wants. ``wanted`` returns the changed job and the text of its event."""
+    def _intend(self, ref: str, verb: Verb, reason: Reason | EventReason, wanted: Intent, secrets: Mapping[str, str] | None = None) -> Job:
+        """Save what a user wants. ``secrets``: new values."""
         for _ in range(_TRIES):
             job = self.one(ref)
             check(verb, job)
@@ -449,8 +477,9 @@ class Service(OnBehalf):
             if changed == job:
                 return job
             event = Event(job.id, self._clock.now(), str(reason), text, attempt=job.attempt or None)
+            sealed = self._secrets.merge(job, job.spec.secrets, secrets) if secrets else None
             try:
-                saved = self._store.save_intent(changed, event, with_spec=changed.spec != job.spec)
+                saved = self._store.save_intent(changed, event, with_spec=changed.spec != job.spec, sealed=sealed)
             except Conflict:
                 continue
             self.principal.audit(detail=text)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
 
-from orchestrator.core.actions import Action, CreateGroup, EndGroup, GrantNodes, RemoveGroup
+from orchestrator.core.actions import Action, CreateGroup, EndGroup, GrantNodes, RemoveGroup, ReviseGroup
 from orchestrator.errors import LeaseLost, Locked, Unavailable
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.ports import Groups
@@ -90,6 +90,8 @@ class Executor:
         match action:
             case CreateGroup(spec, names):
                 self._groups.create(self._with_user(spec), self._secrets.of(spec.job_id, names), fence)
+            case ReviseGroup(spec, names):
+                self._groups.revise(spec, self._secrets.of(spec.job_id, names), fence)
             case GrantNodes(spec, grant):
                 self._groups.grant(spec, grant, fence)
             case EndGroup(job_id, attempt, grace_s, save, will_resume):
@@ -106,4 +108,5 @@ class Executor:
 
 
 def _key(action: Action) -> Key:
-    return (action.spec.job_id, action.spec.attempt) if isinstance(action, CreateGroup | GrantNodes) else (action.job_id, action.attempt)
+    named = action.spec if isinstance(action, CreateGroup | ReviseGroup | GrantNodes) else action
+    return named.job_id, named.attempt

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.api.cli.calls import keepstep
 from tests.cluster.conftest import Server, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -89,3 +90,27 @@ def test_a_secret_is_seen_by_the_ranks_alone(server: Server) -> None:
     assert "ValueError: the server refused ***" in incident["message"]
     assert "ValueError: the server refused ***" in incident["excerpt"]
     assert job.get()["spec"]["secrets"] == {"CANARY": None}
+
+
+EXPIRES = """
+import os, sys, time
+print("token", os.environ["CANARY"], "before", os.environ["CANARY"].replace("new-", "old-"), flush=True)
+while os.environ["CANARY"].startswith("old-"):
+    if os.path.exists("enough"):
+        sys.exit(1)
+    time.sleep(0.1)
+"""
+
+
+def test_set_gives_a_running_job_a_new_secret_and_budget(server: Server) -> None:
+    value = secrets.token_hex(12)
+    spec = {"framework": "plain", "checkpoint": {}, "resources": {"nodes": 1, "processes_per_node": 1}}
+    job = server.submit({"train.py": EXPIRES}, secrets={"CANARY": f"old-{value}"}, **spec)
+    wait_for("the first start", lambda: "token" in job.log(0))
+    done = keepstep("set", job.id, f"secrets.CANARY=new-{value}", "restart.max_user_errors=1", "--state-dir", str(server.state_dir))
+    assert "at their next start" in done.stdout + done.stderr
+    wait_for("the coordinator has it", lambda: job.reasons().count("SpecChanged") == 2)
+    job.let_finish()
+    assert (job.wait()["state"], job.get()["attempt"]) == ("SUCCEEDED", 1)
+    assert "token *** before ***" in job.log(0, 1)
+    _assert_unseen(server, job.id, value)

@@ -125,7 +125,9 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
         or after.attempt < before.attempt
     ):
         raise Violation("best step, generation and attempt only grow")
-    if not set(before.failures) <= set(after.failures):  # no run is as long as its window
+    if not {(f.at, f.signature) for f in before.failures} <= {
+        (f.at, f.signature) for f in after.failures
+    }:  # no run is as long as its window
         raise Violation("budgets survive: a failure was forgotten")
     move = after.turn.node_history.move
     if move and not move.is_for_speed and sum(not failure.signature.startswith("signal SIGKILL") for failure in after.failures) < 3:

@@ -154,6 +154,15 @@ class SimCluster:
         saved = self.saved_attempt(*key)
         return saved is not None and place in saved.nodes
 
+    def revise(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
+        def effect(late: bool) -> None:
+            group = self.groups.get((spec.job_id, spec.attempt))
+            answers = group is not None and group.coordinator and self.clock.now() >= group.silent_until
+            if answers and not _stale(group, fence, late) and group.shell.revise(spec.revision, spec.restart, self.clock.now()):
+                self.secrets[spec.key] = dict(secrets.values)
+
+        self._call(effect)
+
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
         def effect(late: bool) -> None:
             group, now = self.groups.get((spec.job_id, spec.attempt)), self.clock.now()

@@ -41,3 +41,16 @@ def test_a_long_outage_frees_the_nodes_and_loses_no_step(run: Run, monkeypatch: 
     assert sum(map(is_long_pause, run.store.events_after(job_id, 0, 1000))) == 1
     run.service.resume(job_id)
     until(run, lambda: run.job(job_id).state is JobState.RUNNING)
+
+
+def test_a_new_budget_reaches_each_coordinator(run: Run) -> None:
+    group, (job_id,) = training(run), run.jobs
+    run.service.change(job_id, {"restart.max_infrastructure": 0})
+    until(run, lambda: group.report.revision == 1)
+    first = group.shell
+    group.coordinator_dies(run.clock.now(), back_in=1, forgets=False)
+    until(run, lambda: group.shell is not first and group.shell.revision == 1)
+    assert not group.shell.revise(0, group.group.spec.restart, run.clock.now())
+    group.rank_fails("kill", run.clock.now())
+    until(run, lambda: run.job(job_id).turn.retry_at)
+    assert run.service.change(job_id, {"restart.max_infrastructure": 5}).turn.retry_at is None

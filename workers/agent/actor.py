@@ -163,6 +163,8 @@ class Agent(Supervisor):
         if self._may_launch(order.launch) and await self._equipped(order.launch):
             async with self._order:
                 if self._may_launch(order.launch):
+                    if order.secrets:
+                        self.ranks.use_secrets(order.secrets)
                     self._launch(order.launch)
         return self.status()
 

@@ -99,12 +99,11 @@ class Ranks:
         self._interface = interface
         self._ranks: dict[int, WatchedRank] = {}
         self.variables: dict[int, dict[str, str]] = {}  # that each rank got at its newest start, in addition to the launcher's
-        self._secrets = secrets
         self._node_variables = node_environment(os.environ)  # what the job's ``env`` builds on
         self.job_variables = Expansion(spec.env, self._node_variables).values  # as the launcher has them
         self._reported_variables: set[str] = set()
-        with_secrets = expand_for_rank(spec.env, self._node_variables, secrets.values).values
-        self.mask = Mask(secrets.values.values(), [with_secrets[name] for name in exposed(with_secrets)])
+        self.mask = Mask(())
+        self.use_secrets(secrets)
         self.remote_logs = None if local_path(spec.storage_url) else RemoteLogs(spec.storage_url, logs)
         self._log_pump = LogPump(
             lambda rank, text: self.notes.append((rank, EventReason.RECORD_INCOMPLETE, text)), self.mask, self.remote_logs
@@ -131,11 +130,17 @@ class Ranks:
         """The training ranks of this node in the current lineup."""
         return self.spec.ranks_on(self.index)
 
+    def use_secrets(self, secrets: Secrets) -> None:
+        """Give these secrets to the ranks that start from now on. Earlier values stay masked."""
+        self.secrets = Secrets(confine_variables(secrets.values, self.spec.resources.gpus_per_node, os.environ))
+        with_secrets = expand_for_rank(self.spec.env, self._node_variables, self.secrets.values).values
+        self.mask.add(self.secrets.values.values(), [with_secrets[name] for name in exposed(with_secrets)])
+
     # the launcher
 
     def start_launcher(self, cwd: Path) -> None:
         """Start the launcher. ``ready`` becomes true once it has imported the framework. Raises OSError."""
-        config = messages.LauncherConfig(self.spec.framework, list(self.spec.command), str(cwd), str(self.shm), list(self._secrets.values))
+        config = messages.LauncherConfig(self.spec.framework, list(self.spec.command), str(cwd), str(self.shm), list(self.secrets.values))
         asked = self.spec.resources
         config = replace(config, nodes=asked.nodes, processes_per_node=asked.processes_per_node, gpus_per_node=asked.gpus_per_node)
         self._node_variables = self.runtime.variables_inside(self._launcher_environment({}, cwd)) | {"PWD": str(cwd)}
@@ -329,12 +334,12 @@ class Ranks:
         self._ranks[number] = WatchedRank(report, order, Window(report.recent_times), self.shm, self._folders, last_words)
         log = self._log_pump.open(number, self.logs / log_name(self.spec.attempt, order.generation, number), last_words)
         spec = replace(self.spec, env=self.job_variables)
-        env = {**self._secrets.values, **rank_environment(spec, position, local_rank, order, str(self.shm), self.saved, staged)}
+        env = {**self.secrets.values, **rank_environment(spec, position, local_rank, order, str(self.shm), self.saved, staged)}
         own = self._expand_own_variables(number, env)
         env |= own
         self._cold |= bool(own)
         self.variables[number] = env
-        start = messages.StartRank(number, order.generation, env, list(self._secrets.values), exposed(spec.env | own))
+        start = messages.StartRank(number, order.generation, env, list(self.secrets.values), exposed(spec.env | own))
         try:
             self._link.send(replace(start, arguments=list(order.arguments), cold=bool(own)), (log,))
         finally:

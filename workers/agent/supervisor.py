@@ -18,7 +18,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from keepstep.accelerators.confinement import confine_variables
 from keepstep.frameworks.registry import FRAMEWORKS, base_of, strategy_of
 from keepstep.launcher.process_tree import adopt_orphans
 from keepstep.rank.strangers import TRUSTED_NETWORKS, report_strangers_at, trust
@@ -116,7 +115,6 @@ class Supervisor:
         inherited = self.inheritance.take_over(spec) if index in spec.positions and not self.problem else None
         clear_staged(self.shm)
         self.keeper = StateKeeper(self.shm, isolation.key)
-        secrets = Secrets(confine_variables(secrets.values, spec.resources.gpus_per_node, os.environ))
         self.ranks = Ranks(
             spec,
             self.mark,
@@ -134,7 +132,7 @@ class Supervisor:
             self.ranks.own_children = adopt_orphans()
         env = node_environment(os.environ) | {MARK: self.mark, "TMPDIR": str(self.tmp)}
         changed = functools.partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
-        self.preparation = Preparation(spec, place.label, self.tmp, env, secrets.values, changed)
+        self.preparation = Preparation(spec, place.label, self.tmp, env, self.ranks.secrets.values, changed)
         if inherited:
             MetricRecorder(self.shm, spec.storage_url, inherited.generation[0], self.ranks.mask.text, self.storage.require_mounted).drain()
         self.recorder = MetricRecorder(self.shm, spec.storage_url, spec.attempt, self.ranks.mask.text, self.storage.require_mounted)

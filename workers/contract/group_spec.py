@@ -166,6 +166,7 @@ class GroupSpec:
     names_storage: bool = False  # the job has set ``checkpoint.storage``
     owns_folder: bool = False  # the job has claimed its folder; see ``workers.checkpoint.owner``
     unix_user: UnixUser | None = None  # None: the user of Ray
+    revision: int = 0  # counts the changes of ``restart`` and of the job's secrets
     schema: int = SCHEMA
 
     @property

@@ -446,6 +446,7 @@ class GroupReport:
     timesheet: Timesheet | None = None  # likewise; it grows without a new ``version``
     run_ended: RunEnded | None = None  # the outcome that an earlier attempt left in storage
     protection: ProtectionState | None = None  # None from coordinators of 0.2
+    revision: int | None = None  # of its budgets and secrets; None: a coordinator of 0.2, which takes no changes
     resumes: Annotated[tuple[ResumeResult, ...], Limits(200)] = ()  # of this attempt, oldest first
     first_restore: FirstRestore | None = None
     schema: int = SCHEMA

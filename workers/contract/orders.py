@@ -14,6 +14,7 @@ from workers.contract.agent_messages import AgentStatus, CheckpointProblem, Fetc
 from workers.contract.execs import ExecOrder
 from workers.contract.messages import NodePlace
 from workers.contract.profiles import Profile
+from workers.contract.secrets import Secrets
 
 Answer = TypeVar("Answer")
 
@@ -76,6 +77,7 @@ class LaunchRanks(AgentOrder[AgentStatus]):
     """Fork the node's ranks."""
 
     launch: LaunchOrder
+    secrets: Secrets | None = None  # None: as before
 
 
 @dataclass(frozen=True)

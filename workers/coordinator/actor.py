@@ -25,7 +25,7 @@ from workers.agent.isolation import isolate
 from workers.agent.ray_settings import copy_parent_settings
 from workers.contract.agent_messages import LaunchOrder, OutputsResult
 from workers.contract.execs import ExecOrder
-from workers.contract.group_spec import GroupSpec, check_schema
+from workers.contract.group_spec import GroupSpec, RestartPolicy, check_schema
 from workers.contract.messages import Grant, GroupReport, Outcome, SaveProgress
 from workers.contract.orders import (
     Adopt,
@@ -262,7 +262,8 @@ class Coordinator:
             self._hosts, self._trusting = hosts, set()
         trusting = self._trusting
         informed = {a.index for a in self.agents.seen.values() if a.status and a.status.incarnation in trusting}
-        launches = {index: LaunchRanks(own if index in informed else replace(own, hosts=hosts)) for index, own in orders.items()}
+        secrets = self.agents.secrets if self.shell.revision > self.spec.revision else None  # else agents may have newer ones
+        launches = {index: LaunchRanks(own if index in informed else replace(own, hosts=hosts), secrets) for index, own in orders.items()}
         answers = await self._send_with_state(launches)
         trusting.update(status.incarnation for index, status in answers.items() if status.generation == orders[index].generation)
 
@@ -299,6 +300,13 @@ class Coordinator:
         self._follow_server(fence)
         self.shell.end(grace_s, save, self.clock.now(), will_resume)
         self._pace.wake()
+
+    async def revise(self, revision: int, restart: RestartPolicy, secrets: Secrets, fence: int) -> None:
+        """Take changed budgets and secrets. Agents get the secrets with their next launch. Raises StaleServer."""
+        self._follow_server(fence)
+        if self.shell.revise(revision, restart, self.clock.now()):
+            self.agents.secrets = secrets
+            self._pace.wake()
 
     async def grant(self, grant: Grant, fence: int) -> None:
         """Accept new nodes, and learn which ones to leave. Raises StaleServer."""

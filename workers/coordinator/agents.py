@@ -65,7 +65,7 @@ class Agents:
         self._key = spec.key
         self.closed = False
         self.seen: dict[int, AgentSeen] = {}
-        self._spec, self._secrets, self._clock, self._changed, self._say = Pickled(spec), secrets, clock, changed, say
+        self._spec, self.secrets, self._clock, self._changed, self._say = Pickled(spec), secrets, clock, changed, say
         self.released: set[int] = set()
         self._places: dict[int, NodePlace] = {}
         self._agents: dict[int, Any] = {}
@@ -103,7 +103,7 @@ class Agents:
     async def _find_agent(self, index: int) -> Found | None:
         """Return the agent's answer; None if it does not respond yet or its node is lost."""
         try:
-            self._agents[index] = await asyncio.to_thread(make_agent, self._spec, self._places[index], self._secrets)
+            self._agents[index] = await asyncio.to_thread(make_agent, self._spec, self._places[index], self.secrets)
             answer: Found = await asyncio.wait_for(self._agents[index].follow.remote(0), FOLLOW_S)
             return answer
         except NodeGone:
@@ -177,7 +177,7 @@ class Agents:
             return
         had_one = self.seen[index].status is not None
         try:
-            self._agents[index] = await asyncio.to_thread(make_agent, self._spec, self._places[index], self._secrets)
+            self._agents[index] = await asyncio.to_thread(make_agent, self._spec, self._places[index], self.secrets)
             found = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
             if had_one:
                 self._say(

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason, Reason
-from workers.contract.group_spec import GroupSpec
+from workers.contract.group_spec import GroupSpec, RestartPolicy
 from workers.contract.messages import TERM_NUMBERS, Grant, GroupPhase, GroupReport, Outcome, StaleServer
 from workers.policy.accounting import timesheet
 from workers.policy.actions import Action, AllowRestore, Launch, Regroup, RestartRank, StopRanks
@@ -65,6 +65,7 @@ class Shell:
         self.term, self.sequence, self.version = 0, 0, 1
         self.end_request: EndRequest | None = None
         self.grant: Grant | None = None
+        self.revision = spec.revision  # not saved, so that the server sends the secrets to each successor
         self.keepers: dict[int, str | None] = {}  # index -> incarnation
         self._fence, self._most_keepers = fence, keepers
         self._saved: Group | None = None
@@ -140,6 +141,17 @@ class Shell:
         self._fence = fence
         return True
 
+    def revise(self, revision: int, restart: RestartPolicy, now: float) -> bool:
+        """Take changed budgets. Return False if they are outdated, or if the takeover would overwrite them."""
+        if not self.term or revision < self.group.spec.revision:
+            return False
+        if revision > self.group.spec.revision:
+            self.group = self.group.say(now, EventReason.SPEC_CHANGED, "the running attempt has received the change")
+            self.version += 1
+        self.revision = revision
+        self.group = replace(self.group, spec=replace(self.group.spec, restart=restart, revision=revision))
+        return True
+
     def end(self, grace_s: float, save: bool, now: float, will_resume: bool = False) -> None:
         known = self.end_request or self.group.end
         self.end_request = known.asked_again(grace_s, save, will_resume) if known else EndRequest(now, grace_s, save, will_resume)
@@ -201,6 +213,7 @@ class Shell:
             timesheet=timesheet(group, now) if self.term else None,
             run_ended=seen.run_ended,
             first_restore=group.first_restore,
+            revision=self.revision,
             resumes=group.verification.resumes,
             protection=group.protection if self.term else None,
         )

@@ -87,7 +87,8 @@ def begin_repeat(group: Group, restore: RestoreOrder, now: float) -> Group:
     if restore.reached_step <= _first_step(group):
         text = f"the job has written no good checkpoint, so it goes back to its start at step {restore.step} and repeats all its steps"
     group = _amend(group, good_step=restore.reached_step).say(now, EventReason.RESTORING, text)
-    return replace(group, best_step=restore.reached_step or None)
+    failures = tuple(replace(f, step=None) if (f.step or 0) > restore.reached_step else f for f in group.failures)
+    return replace(group, best_step=restore.reached_step or None, failures=failures)
 
 
 def finish_rollback(group: Group) -> Group:

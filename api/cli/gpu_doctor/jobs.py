@@ -29,7 +29,7 @@ def job_spec(fault: str, gpus: int, state_bytes: int, variable: str) -> dict[str
         "env": {"CUBLAS_WORKSPACE_CONFIG": ":4096:8"} | copies,  # for deterministic matrix products
         "resources": {"gpus_per_node": gpus, "processes_per_node": gpus, "memory_gb": 0.1},  # the job has its node to itself
         "checkpoint": {"every_steps": None, "snapshot_every_steps": 1},
-        "restart": {"max_infrastructure": 1},
+        "restart": {"max_infrastructure": 1, "max_user_errors": 0},
         "timeouts": {"hang_s": HANG_S, "start_s": JOB_S // 2},
     }
 

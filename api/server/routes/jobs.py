@@ -82,13 +82,19 @@ class ChangeRequest(BaseModel):
     model_config = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
     max_cost: float | None = Field(None, gt=0, le=1e12, description="The new cost limit, above 0, up to 10^12; null: no limit.")
     preemptible: bool | None = Field(None, description="Only true: KeepStep may stop the job for another one, so it may borrow GPUs.")
+    set: dict[str, JsonValue] = Field(
+        default_factory=dict,
+        description="New values by dotted name: `priority`, `restart.max_user_errors`, `restart.max_infrastructure`, "
+        "`restart.window_hours`, and `secrets.NAME` for a secret that the job has. Ranks get a secret at their next start.",
+        examples=[{"priority": 70}],
+    )
 
     @model_validator(mode="after")
     def _has_a_change(self) -> ChangeRequest:
         if self.preemptible is False:
             raise refuse("can only become true, because the job may hold borrowed GPUs; cancel it, and retry it with false", "preemptible")
-        if "max_cost" not in self.model_fields_set and not self.preemptible:
-            raise refuse("is required unless you set preemptible; give an amount, or null for no limit", "max_cost")
+        if "max_cost" not in self.model_fields_set and not self.preemptible and not self.set:
+            raise refuse("is required unless you set preemptible or other fields; give an amount, or null for no limit", "max_cost")
         return self
 
 
@@ -247,9 +253,11 @@ def job(here: ServerContext, ref: Ref) -> answers.Job:
 
 @router.post("/{ref}", summary="Change an active job", responses=documented(404, 409, 413, 422), openapi_extra=body(ChangeRequest))
 def change(here: ServerContext, ref: Ref, asked: Annotated[ChangeRequest, Depends(json_body(ChangeRequest))]) -> answers.Job:
-    """Changes the cost limit of a job or sweep, or lets it borrow GPUs. If its old limit has suspended it, it resumes by itself. Returns
-    409 if it has ended, or has spent the new limit too."""
+    """Changes the budgets, priority, secrets or cost limit of a job or sweep, or lets it borrow GPUs. If its old limit has suspended it,
+    it resumes by itself. Returns 409 if it has ended, or has spent the new limit too."""
     changed = here.service.one(ref)
+    if asked.set:
+        changed = here.service.change(changed.id, asked.set)
     if "max_cost" in asked.model_fields_set:
         changed = here.service.set_max_cost(changed.id, asked.max_cost)
     if asked.preemptible:

@@ -330,12 +330,23 @@ def suspend(job: JobRef, reason: Reason = "", as_json: AsJson = False, state_dir
 
 
 def resume(job: JobRef, reason: Reason = "", as_json: AsJson = False, state_dir: StateDir = None) -> None:
-    """Put a suspended job back into the queue. It continues from its newest checkpoint."""
+    """Put a suspended job back into the queue. It continues from its newest checkpoint.
+
+    A job that waits for a fault to end tries again at once.
+    """
     _report(connect(state_dir, reason).resume(job), "resume requested, which takes a moment; the job is", None, as_json)
 
 
 def set_job(
     job: JobRef,
+    settings: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[FIELD=VALUE]...",
+            help="priority, restart.max_user_errors, restart.max_infrastructure, restart.window_hours or secrets.NAME. "
+            "A secret without a value comes from your environment.",
+        ),
+    ] = None,
     max_cost: Annotated[str | None, typer.Option(metavar="AMOUNT", help="The new cost limit, or none.")] = None,
     preemptible: Annotated[
         bool, typer.Option("--preemptible", help="Let KeepStep stop the job for others, so that it may borrow GPUs. You cannot undo this.")
@@ -344,11 +355,22 @@ def set_job(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Change a job's cost limit, or let it borrow GPUs. This works for a sweep too. If the old limit has suspended it, it resumes."""
-    if max_cost is None and not preemptible:
-        raise BadInput("nothing to change; add `--max-cost AMOUNT` or `--preemptible`")
+    """Change a job's budgets, priority, secrets or cost limit, or let it borrow GPUs.
+
+    This works for a sweep too. If the old cost limit has suspended it, it resumes.
+    """
+    from keepstep.cli.changes import read
+
+    fields = read(settings or ())
+    if max_cost is None and not preemptible and not fields:
+        raise BadInput("nothing to change; add FIELD=VALUE, `--max-cost AMOUNT` or `--preemptible`")
     client = connect(state_dir, reason)
     done = []
+    if fields:
+        changed = client.change(job, fields)
+        done.append(f"changed {', '.join(fields)}")
+    if any(name.startswith("secrets.") for name in fields):
+        done.append("the ranks get new secrets at their next start")
     if max_cost is not None:
         changed = client.set_max_cost(job, amount(max_cost))
         done.append(f"max_cost is {max_cost}")

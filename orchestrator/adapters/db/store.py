@@ -177,10 +177,12 @@ class SqlStore(JobQueries):
             raise KeyReused(f"Idempotency-Key: {key!r} was already used with a different body; use a new key for a new job")
         return value(Job, JOBS, named(JOBS, found[1:]))
 
-    def save_intent(self, job: Job, event: Event, with_spec: bool = False) -> Job:
-        """Save the fields in ``_INTENT``, ``turn`` and perhaps the spec. Raises Conflict if the job has changed since ``job.version``."""
+    def save_intent(self, job: Job, event: Event, with_spec: bool = False, sealed: str | None = None) -> Job:
+        """Save the fields in ``_INTENT``, ``turn``, and perhaps spec and secrets. Raises Conflict if ``job.version`` is outdated."""
         with writing(self._engine) as connection:
             saved = guarded_update(connection, job, (*_INTENT, "turn", "spec") if with_spec else (*_INTENT, "turn"))
+            if sealed is not None:
+                upsert(connection, SECRETS, [{"job_id": job.id, "sealed": sealed}], ("job_id",))
             insert_events(connection, job, [event])
             notify(connection)
         return saved

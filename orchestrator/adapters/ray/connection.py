@@ -92,6 +92,9 @@ class RayCluster:
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         self.call("create", spec, secrets, fence)
 
+    def revise(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
+        self.call("revise", spec, secrets, fence)
+
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
         self.call("grant", spec, grant, fence)
 

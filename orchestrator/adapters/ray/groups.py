@@ -159,6 +159,16 @@ class RayGroups:
             with contextlib.suppress(NodeGone):
                 make_agent(pickled, node, secrets)
 
+    def revise(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
+        def ask() -> None:
+            coordinator = _coordinator(spec.key)
+            if coordinator is not None:
+                with contextlib.suppress(ray.exceptions.RayError), _fenced():
+                    call = coordinator.revise.remote(revision=spec.revision, restart=spec.restart, secrets=secrets, fence=fence)
+                    ray.get(call, timeout=REPORT_S)
+
+        answer(ask, REPORT_S + 2.0)
+
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
         def ask() -> None:
             coordinator = _coordinator(spec.key)

@@ -75,7 +75,8 @@ class Jobs:
         running = Group(self.spec, self.patch)
         try:
             await running.until(lambda: running.coordinator.group.stage is Stage.ENDED, within=100)
-            await running.until(lambda: open_folder(self.spec.storage_url).size("outcome.json"))
+            if running.coordinator.group.outcome is not Outcome.LOST:
+                await running.until(lambda: open_folder(self.spec.storage_url).size("outcome.json"))
             self.group = running.coordinator.group
         finally:
             running.kill()

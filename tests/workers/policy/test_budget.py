@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.protection import NEVER_RESTORES
-from tests.workers.make import NOW, group, rank, spec
+from tests.workers.make import NOTHING, NOW, group, rank, spec
 from workers.contract.messages import CheckpointRecord, Failure, FailureClass
 from workers.contract.protection import StartHistory, StartKind
 from workers.policy.budget import KEPT_FAILURES, OUT_OF_MEMORY_BUDGET, TABLE, back_off, charge
@@ -16,6 +16,7 @@ from workers.policy.causes import Cause
 from workers.policy.checkpoint_schedule import interval
 from workers.policy.group import Group, Stage, new_group
 from workers.policy.protection import DECLARED
+from workers.policy.rollback import abandon, begin_repeat
 from workers.policy.verdict import Verdict
 
 USER, MEMORY, DISK, INFRASTRUCTURE, UNKNOWN = (
@@ -283,3 +284,9 @@ def test_only_a_job_that_resumes_gets_another_try(report: Any, start: StartKind,
 def test_a_flood_of_failures_is_bounded_and_refills_no_other_budget() -> None:
     after, _ = charge(training(past(USER, 1) + past(INFRASTRUCTURE, 500)), NOW, verdict(INFRASTRUCTURE))
     assert [f.kind for f in after.failures] == [USER] + [INFRASTRUCTURE] * (20 + KEPT_FAILURES)
+
+
+def test_the_steps_after_a_rollback_earn_another_try() -> None:
+    error = replace(verdict(USER), cause=Cause.EXCEPTION)
+    once, _ = charge(training(max_user_errors="auto"), NOW, error)
+    assert follow(begin_repeat(abandon(once, Cause.NON_FINITE, 0, 50), NOTHING, NOW), error, [20, 20]) == "rF"
