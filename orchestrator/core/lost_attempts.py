@@ -30,11 +30,13 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 5.0, 900.0
 
 def lose(d: JobDecision, reason: Reason, message: str, at: float, *, reported: bool = False) -> None:
     """End an attempt whose failure another placement may fix. ``reported``: the coordinator has already reported the incident."""
-    if not reported:
+    is_storage = reason is Reason.STORAGE_UNAVAILABLE  # however many attempts it ends, it is one incident and costs no budget
+    if not reported and not (is_storage and d.job.open_incidents):
         incident = _incident(d, reason, message, at)
         d.record(incidents=(incident,))
         paid = Failure(at=at, kind=incident.kind, cause=incident.cause, signature=incident.cause, step=d.job.best_step)
-        d.learn(failures=trim_failures((*d.job.failures, paid), d.job.spec.restart))
+        if not is_storage:
+            d.learn(failures=trim_failures((*d.job.failures, paid), d.job.spec.restart))
         d.learn(open_incidents=known_open(d.job.open_incidents, (incident,)))
     d.attempt_is(AttemptState.REMOVING, outcome=Outcome.LOST, reason=str(reason), message=message, ended_at=at)
     d.learn(stalled=0 if gained(d.job, d.attempt) else d.job.stalled + 1)

@@ -418,7 +418,10 @@ class SimGroup:
     def _seen(self, now: float) -> Observation:
         agents = tuple(agent.seen(now) for agent in self.agents)
         if now < self.storage.away_until:
-            agents = tuple(replace(a, status=a.status and replace(a.status, storage=StorageStatus(AWAY, AWAY))) for a in agents)
+            away, is_prepared = StorageStatus(AWAY, AWAY), self.group.generation >= self.spec.first_generation
+            agents = tuple(
+                replace(a, status=replace(s, storage=away, ready=s.ready and is_prepared)) if (s := a.status) else a for a in agents
+            )
         others = tuple(self.everyone[place.index].seen(now) for place in self.group.members[len(self.group.spec.nodes) :])
         released = frozenset(index for index, agent in self.everyone.items() if agent.released)
         tasks, stored = frozenset(self.tasks.running), OutputsResult(self.group.generation)

@@ -38,3 +38,19 @@ def test_a_job_keeps_its_state_through_a_long_outage(run: Run, meanwhile: str, t
         assert job.checkpoint_step == step
     else:
         assert [incident.lost_steps for incident in group.group.incidents] == [0]
+
+
+def test_a_saved_job_frees_its_nodes_and_pays_nothing(run: Run) -> None:
+    training(run, nodes=2)
+    job_id = run.jobs[0]
+    run.service.suspend(job_id)
+    until(run, lambda: run.job(job_id).state is JobState.SUSPENDED)
+    run.cluster.storage.away_until = run.clock.now() + 3600
+    run.service.resume(job_id)
+    while run.job(job_id).attempt < 4:
+        assert run.clock.now() < run.cluster.storage.away_until
+        run.clock.at += 29
+        until(run, lambda: True)
+    assert (run.job(job_id).failures, [i.cause for i in run.job(job_id).open_incidents]) == ((), ["storage_unavailable"])
+    run.cluster.storage.away_until = 0.0
+    until(run, lambda: run.job(job_id).state is JobState.RUNNING)

@@ -7,6 +7,7 @@ import contextlib
 import os
 import subprocess
 import threading
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -29,6 +30,7 @@ from workers.coordinator import checkpoint_commit
 from workers.coordinator.checkpoint_listing import read_catalog
 from workers.policy import checkpoint_schedule
 from workers.policy.checkpoint_schedule import save_progress
+from workers.policy.group import EndRequest
 
 pytestmark = pytest.mark.slow
 
@@ -215,12 +217,13 @@ async def ended(group: Led) -> None:
 
 
 @pytest.mark.usefixtures("impatient")
-def test_the_final_save_times_out_with_a_reason(tmp_path: Path) -> None:
+def test_the_final_save_of_a_cancelled_job_times_out_with_a_reason(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path), ends_at(30)) as group:
             await group.launch()
             await ended(group)
             pipe = hang(tmp_path, 30)
+            group.group = replace(group.group, end=EndRequest(time.time(), 0.0, save=True))
             problem = await group.save_last()
             assert problem is not None
             assert "accepted no data" in problem
