@@ -130,7 +130,8 @@ def record_loss_while_leaving(d: JobDecision, report: GroupReport | None) -> Non
     names = ", ".join(place.label for place in d.attempt.nodes if place.index in gone)
     reason, what = (Reason.NODE_LOST, f"node {names}") if gone else (Reason.GROUP_LOST, "the group")
     incident = _incident(d, reason, f"{what} was lost while the job saved its state to leave its nodes", d.now)
-    incident = resumed(incident, d.job.stored_step or 0, Source.STORAGE if d.job.stored_step else Source.NONE)
+    if report is not None:  # else the next attempt may find the snapshots, or a checkpoint that was never reported
+        incident = resumed(incident, d.job.stored_step or 0, Source.STORAGE if d.job.stored_step else Source.NONE)
     incident = replace(incident, recovered_at=d.now, at_least=len(gone) in (0, len(d.attempt.nodes)))
     d.record(incidents=(mark_unverified(incident, "The job's events have the verification of its next start"),))
     d.tell(EventReason.FAILURE, incident.message)

@@ -69,6 +69,17 @@ def test_a_second_loss_before_the_first_step(run: Run, launched: bool) -> None:
     assert resumed(run, 3) == ("memory", step)
 
 
+def test_a_loss_during_a_suspend(run: Run) -> None:
+    group, job_id = training(run, nodes=2), run.jobs[0]
+    run.service.suspend(job_id)
+    until(run, lambda: group.group.end)
+    step = lose(run, group)
+    until(run, lambda: run.job(job_id).state is JobState.SUSPENDED)
+    run.service.resume(job_id)
+    assert resumed(run, 2) == ("memory", step)
+    assert not any(incident.lost_steps for incident in run.store.incidents(job_id, 10, None)[0])
+
+
 def test_a_cancel_frees_the_memory_at_once(run: Run) -> None:
     lose(run, training(run, nodes=2))
     run.cluster.cordoned = set(run.cluster.node_ids)
