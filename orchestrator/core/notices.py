@@ -14,7 +14,7 @@ from keepstep.protocol.sanitizing import cut_text
 from keepstep.reasons import CONTROL, EventReason, Reason
 from orchestrator.core.access import AuditEntry
 from orchestrator.core.actions import JobStep
-from orchestrator.core.model import Job, Lag, Tier
+from orchestrator.core.model import Lag, Tier
 from orchestrator.core.nodes.records import DAY, KEEPSTEP, NodeEvent, NodeReason
 from orchestrator.core.pauses import is_long_pause
 from orchestrator.core.states import JobState
@@ -61,7 +61,7 @@ ADVICE = {
     NoticeEvent.CURVE_JUMPED: "Check that the script saves all its state",
     NoticeEvent.SAVING_OVERDUE: "KeepStep keeps trying. You must act unless the event SavingResumed has followed",
     NoticeEvent.DIVERGED: "You need not act if KeepStep has rolled back and the loss is normal again. Otherwise the job wastes its time",
-    NoticeEvent.REPLICAS_DIFFER: "You need not act if KeepStep has repaired one replica. Otherwise check the script",
+    NoticeEvent.REPLICAS_DIFFER: "You need not act if KeepStep has rolled back. Otherwise check the script",
     NoticeEvent.SLOWDOWN: "No state is at risk. Act only if the job stays slow",
 }
 
@@ -102,7 +102,7 @@ def about_job(step: JobStep) -> list[Notice]:
 
     def add(at: float, event: NoticeEvent, text: str) -> None:
         if not job.member_of or job.is_paused_by_verification or event in (NoticeEvent.LONG_PAUSE, NoticeEvent.SAVING_OVERDUE):
-            notices.append(Notice(at, event, text, job_id=job.id, project=job.project, episode=_episode(job, event)))
+            notices.append(Notice(at, event, text, job_id=job.id, project=job.project, episode=_episode(step, event)))
 
     reports = "is being suspended. It reports" if job.is_paused_by_verification else "reports"
     newest = {event.reason: event for event in step.events}
@@ -128,13 +128,17 @@ def about_job(step: JobStep) -> list[Notice]:
     return notices
 
 
-def _episode(job: Job, event: NoticeEvent) -> str | None:
+def _episode(step: JobStep, event: NoticeEvent) -> str | None:
     """A pause while checkpoints are overdue is the same outage. A job that now waits for its user is always news."""
+    job = step.job
     lacks_checkpoints = job.backlog.lags.get(Tier.CHECKPOINTS, Lag()).is_overdue
     if event is NoticeEvent.SAVING_OVERDUE or (event is NoticeEvent.LONG_PAUSE and lacks_checkpoints):
         return f"{job.id} overdue {job.backlog.overdue_since}"
     if event not in ADVICE:
         return None
+    restarts = any(each.reason == EventReason.FAILURE for each in step.events)
+    if restarts and event in (NoticeEvent.DIVERGED, NoticeEvent.REPLICAS_DIFFER):  # the owner must still hear if that has not helped
+        return f"{job.id} {event} rollback"
     return f"{job.id} {event} {job.paused_attempt}"
 
 

@@ -60,3 +60,8 @@ def test_messages(notices: list[Notice], messages: list[tuple[int, str, int]]) -
         for notice in done:
             del left[notice.id]
     assert (sent, left) == (messages, {})
+
+
+def test_a_rollback_that_has_not_helped_is_news() -> None:
+    (rollback,) = about_job(JobStep(running(id="job-0"), None, (Event("", 0, "Diverged", ""), Event("", 0, "Failure", ""))))
+    assert rollback.episode != job(60, "Diverged").episode

@@ -10,7 +10,7 @@ from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from keepstep.protocol.verification import Verification
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.periods import Meter, Period, Share, Waits
-from orchestrator.core.model import Attempt, Checkpoint, Event, Job, Pause, ReportIntake
+from orchestrator.core.model import Attempt, Backlog, Checkpoint, Event, Job, Lag, Pause, ReportIntake, Tier
 from orchestrator.core.pace import Behind, Pace, Progress
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
@@ -89,6 +89,7 @@ def incident(job: Job, generation: int = 3, **fields: Any) -> Incident:
         verification=Verification.CLOSE,
         verification_detail="Step 7 is equal within rounding",
         verification_steps=2,
+        at_least=True,
         restored_from=Source.MEMORY,
         phases_ms={"detect": 10.5, "stop": 0.1},
         recovery_seconds=0.123456789012345,
@@ -155,6 +156,7 @@ def full_step(job: Job) -> JobStep:
         restarts=4,
         stalled=1,
         paused_attempt=1,
+        backlog=Backlog({Tier.PEERS: Lag(3, 14, 0.5, cause="é", is_overdue=True)}, 17, 2.0, T0),
         checkpoint_step=40,
         open_incidents=(incident(job),),
         unreachable_since=T0 + 0.5,
