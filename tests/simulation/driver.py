@@ -215,12 +215,12 @@ class Run:
             cluster.draining ^= {random.choice(cluster.node_ids)}
         self._unplug()
         keys = sorted(cluster.groups)
+        if keys and self.dice.faults and int(now) % 7 == 0:
+            cluster.groups[keys[0]].gets_nan()
         if not keys or not self.dice.fault(0.3):
             return
         key = random.choice(keys)
         group = cluster.groups[key]
-        if int(now) % 5 == 0:  # the fault below comes on top
-            group.gets_nan()
         if int(now * 1000) % 8 == 0:  # it draws no number, so the other faults of a seed stay
             group.bit_flips(-1)
         match random.choice(["rank", "rank", "rank", "memory", "memory", "agent", "vanish", "silent", "coordinator"]):
