@@ -12,8 +12,9 @@ import pytest
 import keepstep
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
-from workers.checkpoint.catalog import catalog
+from workers.checkpoint.catalog import catalog, mark_abandoned
 from workers.contract.messages import GroupReport, Outcome
+from workers.contract.protection import Rollback
 from workers.metrics.history import JobHistory
 from workers.policy.group import Stage
 
@@ -62,6 +63,9 @@ def test_a_rollback_cures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, facto
     stored = [found for found in catalog(str(tmp_path)) if found.record]
     assert [(found.step, found.record.ruined) for found in stored] == [(250, False), (200, False), (100, False)]
     np.testing.assert_allclose(keepstep.load(stored[0].url).read("state")["w"], 0.99**250)
+    assert any(tmp_path.glob(f"checkpoints/abandoned-after-{resumed}-a1-g0"))
+    mark_abandoned(str(tmp_path), Rollback("non_finite", 1, 1, 200, 201))
+    assert [found.step for found in catalog(str(tmp_path)) if found.record and found.record.ruined] == [250]
 
 
 def test_nan_that_returns_ends_the_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from workers.metrics.series import EMPTY, MEAN, STEP, Series
 
 BLOCK, LASTING = 25, 3  # values in a level, which is their median; high levels in a row
 ABOVE_START, ABOVE_LOWEST, NEAR_ZERO = 2.0, 5.0, 0.01  # a high level exceeds both factors, and the last number
-FALLEN = 0.9  # the lowest level as a share of the start
+FALLEN = 0.95  # the lowest level as a share of the start
 WOBBLE, CALM_SHARE = 0.25, 0.9  # a calm level exceeds the lowest before it by this share of the start at most; so many must be calm
 FIRST_VALUES, RECENT_VALUES, MAX_LOSSES = 8 * BLOCK, 80 * BLOCK, 16  # that we remember
 

@@ -8,6 +8,7 @@ from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import LossRise
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.causes import Cause
+from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.group import Group, Observation, Stage, Turn
 from workers.policy.rollback import abandon, has_tried, keep_good, roll_back, stop_ruined
 from workers.policy.verdict import Verdict, judge
@@ -32,11 +33,17 @@ def handle_divergence(group: Group, seen: Observation, now: float) -> Turn | Non
     ranks = [rank for rank in group.ranks if rank.generation == group.generation]
     nan = _find_in_samples(ranks) or _find_in_checkpoint(group, ranks) or _find_in_metrics(group, ranks)
     if nan and group.nan_generation != group.generation:
-        return _handle_nan(group, nan, now)
+        return None if _saves_good_state(group, seen, nan.step - nan.lag) else _handle_nan(group, nan, now)
     for rise in (agent.status.rise for agent in seen.agents if agent.status):
         if rise and rise.generation > abandoned and (rise.generation, rise.good_step) > group.last_rise:
             return _handle_rise(group, rise, now)
     return None
+
+
+def _saves_good_state(group: Group, seen: Observation, bad_step: int) -> bool:
+    """Return whether stopping the ranks now would abandon the write of the checkpoint that the rollback needs."""
+    is_saving = any(isinstance(task, SaveCheckpoint) and task.step < bad_step for task in seen.tasks)
+    return is_saving and group.stage is Stage.TRAINING and not any(rank.ended_at or rank.failed_at for rank in group.ranks)
 
 
 def _find_in_samples(ranks: list[RankReport]) -> _NanFinding | None:

@@ -11,6 +11,7 @@ from tests.workers.make import END, GENERATION, NOW, RAISED, TRAINS, committed, 
 from workers.contract.agent_messages import LossRise
 from workers.contract.messages import RankReport
 from workers.contract.protection import Rollback
+from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.group import Group, Stage
 from workers.policy.restart import decide_group
 
@@ -43,6 +44,11 @@ def test_nan(before: Group, report: RankReport, reason: str) -> None:
     decision = decide_group(before, ranks_seen(rank(0), report), NOW)
     assert (decision.reason, "Diverged" in said(decision), decision.group.failures) == (reason, reason == "RollingBack", ())
     assert ("`keepstep retry job-x --step 20`" in decision.group.message) == (reason == "NonFinite")
+
+
+@pytest.mark.parametrize(("step", "reason"), [(37, "Training"), (38, "RollingBack")])
+def test_the_write_of_a_good_checkpoint_ends_first(step: int, reason: str) -> None:
+    assert decide_group(TRAINS, ranks_seen(rank(0), NAN, tasks=frozenset({SaveCheckpoint(GENERATION, step)})), NOW).reason == reason
 
 
 def test_a_job_may_allow_nan() -> None:
