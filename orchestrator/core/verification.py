@@ -68,12 +68,13 @@ def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
         return incident
     if not report.resumes or (report.first_restore and report.first_restore.source is Source.NONE):
         return mark_unverified(incident, "The new attempt has repeated no step that KeepStep could compare")
-    return _apply_resume(incident, report.resumes[0])
+    return _apply_resume(incident, report.resumes[0], is_counted=report.first_restore is not None)
 
 
-def _apply_resume(incident: Incident, resume: ResumeResult) -> Incident:
+def _apply_resume(incident: Incident, resume: ResumeResult, is_counted: bool) -> Incident:
+    """``is_counted``: its steps are already divided, perhaps by an earlier resume of the same outage."""
     incident = replace(incident, verification=resume.verification, verification_detail=resume.verification_detail)
-    if incident.lost_steps is None:
+    if incident.lost_steps is None or is_counted:
         return incident
     repeated = incident.lost_steps + incident.verification_steps
     on_purpose = max(0, min(resume.verification_steps, repeated))
