@@ -9,6 +9,8 @@ from types import ModuleType, SimpleNamespace
 import pytest
 
 from benchmarks import busy_queue, scheduler
+from benchmarks.bad_month.progress import Progress
+from benchmarks.bad_month.schedule import OUTAGES, Fault, plan_strikes
 from orchestrator.core.scheduling.contenders import Rules
 
 FOLDER = Path(__file__).parents[1] / "benchmarks"
@@ -153,3 +155,17 @@ def test_short_jobs_first_shorten_the_mean_wait_and_waste_little() -> None:
 @pytest.mark.slow
 def test_small_jobs_that_fit_beside_a_claim_do_not_use_up_the_search_for_victims() -> None:
     assert busy_queue.measure(1000, 1500, 3)["claims"] > 30
+
+
+def test_the_bad_month_keeps_bursts_and_has_every_outage() -> None:
+    rows = [("0", "0", "GPU"), ("50", "1", "Motherboard"), ("900", "2", "NIC")]
+    trace = [{"start_s": at, "node": node, "class": kind, "level": "Hardware Failure"} for at, node, kind in rows]
+    month = plan_strikes(trace, 400)
+    assert month[:2] == plan_strikes(trace, 3) == [(Fault("gpu_error", 0), Fault("power_loss", 1)), (Fault("link_down", 2),)]
+    assert {kind for strike in month for kind, _ in strike} > {*OUTAGES, "death_at_start"}
+
+
+def test_the_bad_month_counts_repeated_steps_in_whole_lines(tmp_path: Path) -> None:
+    (tmp_path / "rank-0").write_text("".join(f"1.5 {step} 7 host-2\n" for step in (1, 2, 3, 2, 3, 4)) + "1.5 5")
+    progress = Progress(tmp_path)
+    assert (progress.best_step(), progress.count_repeated()) == (4, 2)
