@@ -254,6 +254,8 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
 
 def _outwaits_storage(d: JobDecision) -> bool:
     """Return whether a suspend has no deadline, because the job had to wait for its storage. Limits of cost and time still apply."""
+    if d.job.suspended_by is not None:  # a job can fake an outage, and must not defy an operator
+        return False
     limit = run_limit(d.job)
     responds = d.job.unreachable_since is None or d.now - d.job.unreachable_since < FINAL_SAVE_S
     return d.job.reason == Reason.STORAGE_UNAVAILABLE and responds and d.hold is None and (limit is None or d.now < limit)
@@ -326,14 +328,14 @@ def _follow(d: JobDecision, seen: ObservedGroup) -> bool:
     if seen.report is None:
         return False
     shown = STATE_OF_PHASE[seen.report.phase]
+    if shown is not None and seen.report.revision is not None and seen.report.revision < d.job.turn.revision:
+        d.do(ReviseGroup(group_spec(d.job, d.attempt, seen.roots), tuple(d.job.spec.secrets)))
     if seen.report.waits_for_storage:
         state = JobState.RECOVERING if seen.report.phase is GroupPhase.RECOVERING else d.job.state
         d.job_is(state, Reason.STORAGE_UNAVAILABLE, seen.report.message)
         return True
     if shown is None:
         return True
-    if seen.report.revision is not None and seen.report.revision < d.job.turn.revision:
-        d.do(ReviseGroup(group_spec(d.job, d.attempt, seen.roots), tuple(d.job.spec.secrets)))
     state, reason, text = shown
     if state is JobState.STARTING and d.job.state in (JobState.RUNNING, JobState.RECOVERING):
         state, reason, text = JobState.RECOVERING, Reason.RECOVERING, "a new coordinator is connecting to its agents"

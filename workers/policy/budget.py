@@ -137,9 +137,20 @@ def _judge_user_error(group: Group, verdict: Verdict) -> Stop | None:
     first_step = group.spec.origin.step if group.spec.origin else 0
     if verdict.cause not in ERRORS or step <= first_step:
         return Stop(reason, "")
-    if any(f.kind == FailureClass.USER and f.cause in ERRORS and (f.step or 0) >= step for f in group.failures):
+    errors = [f for f in group.failures if f.kind == FailureClass.USER and f.cause in ERRORS]
+    here = [f for f in errors if (f.step or 0) >= step]
+    if len(here) > 1:
+        return Stop(reason, f"a third try got no further; `keepstep incidents {group.spec.job_id}` has the first error")
+    if here and not _is_other_exception(verdict, here[0]):
         return Stop(reason, "a second try got no further")
+    if {step - 2, step - 1} <= {f.step for f in errors}:  # each restart skips an error that follows ``run.step``
+        return Stop(reason, "the script fails after each step")
     return None if _would_resume(group) else Stop(reason, "")
+
+
+def _is_other_exception(verdict: Verdict, earlier: Failure) -> bool:
+    """Exit codes do not tell errors apart."""
+    return verdict.cause == earlier.cause == Cause.EXCEPTION and _shorten_signature(verdict.signature) != earlier.signature
 
 
 def _would_resume(group: Group) -> bool:
@@ -168,12 +179,11 @@ def _knows_progress(group: Group, verdict: Verdict) -> bool:
 
 def _blame_script(group: Group, verdict: Verdict) -> Stop | None:
     """End a job whose crash or hang has outlasted an attempt. The server gives the next attempt other nodes if it can."""
-    knows_progress = _knows_progress(group, verdict)
-    if verdict.cause not in CRASHES or verdict.drill or _may_be_outage(group, verdict) or (verdict.from_outside and not knows_progress):
+    if verdict.cause not in CRASHES or verdict.from_outside or _may_be_outage(group, verdict):
         return None
     failures = tuple(f for f in group.failures if not f.is_drill)
     same = _count_same(failures)
-    if knows_progress and same > TABLE[verdict.kind].same:
+    if _knows_progress(group, verdict) and same > TABLE[verdict.kind].same:
         return Stop(Reason.NO_PROGRESS, f"the same failure occurred {same} times in a row without a new step, also in a new attempt")
     similar = sum((f.kind, f.cause) == (verdict.kind, verdict.cause) for f in _since_progress(failures, group.reached_step))
     if similar > max(CRASH_BUDGET, group.spec.restart.max_infrastructure) + 1:

@@ -100,9 +100,10 @@ def holder(job: Job, attempt: Attempt, world: World, nodes: Nodes, now: float) -
     report, turn = node_report(job, attempt, world), job.turn
     gone, idle = (report.gone, report.idle) if report else ((), ())
     held = [p for p in attempt.nodes if p.node_id in nodes and nodes[p.node_id].wish is not Wish.DRAINING]
-    is_stuck = job.unreachable_since is not None or job.reason == Reason.NOT_REMOVED
+    lacks_storage = job.reason == Reason.STORAGE_UNAVAILABLE  # that may last, so no other job should wait for these nodes
+    is_stuck = lacks_storage or job.unreachable_since is not None or job.reason == Reason.NOT_REMOVED
     trains = job.state is JobState.RUNNING and job.desired is Desired.RUN and turn.trains_since is not None and not attempt.all_left
-    refused, switch_s = (turn.stays_until or 0.0) > now, turn.save_s + turn.restore_s
+    refused, switch_s = lacks_storage or (turn.stays_until or 0.0) > now, turn.save_s + turn.restore_s
     moves = bool(attempt.ranks) and all(rank.restored_at for rank in attempt.ranks if not rank.serves)
     return Holder(
         **_standing(job, world.rules, job.waits.queued_s, now),

@@ -9,6 +9,8 @@ import pytest
 
 from orchestrator.core.actions import EndGroup
 from orchestrator.core.lifecycle import END_MARGIN_S, NEVER_ANSWERED_S
+from orchestrator.core.model import World
+from orchestrator.core.scheduling.requests import holder
 from orchestrator.core.states import AttemptState as A
 from orchestrator.core.states import Desired
 from orchestrator.core.states import JobState as S
@@ -151,9 +153,17 @@ def test_a_cancelled_or_failed_job_names_the_steps_that_it_did_not_save(facts: d
         pytest.param(SUSPEND, A.ENDING, id="suspend"),
         pytest.param(SUSPEND | {"unreachable_since": NOW - FINAL_SAVE_S}, A.REMOVING, id="silent for long"),
         pytest.param(SUSPEND | {"spec": spec(timeouts={"run_hours": 1}), "started_at": NOW - 7200}, A.REMOVING, id="its time is over"),
+        pytest.param(SUSPEND | {"suspended_by": "olga"}, A.REMOVING, id="by an operator"),
         pytest.param(CANCEL, A.REMOVING, id="cancel"),
     ],
 )
 def test_only_a_suspend_waits_for_storage_without_a_deadline(facts: dict[str, Any], state: A) -> None:
     step = look(replace(running(), reason="StorageUnavailable", **facts), HALFWAY, replace(SILENT, in_state_s=7200.0))
     assert step.attempt.state is state
+
+
+@pytest.mark.parametrize("state", [A.ACTIVE, A.ENDING])
+def test_the_scheduler_does_not_count_on_a_job_that_waits_for_storage(state: A) -> None:
+    waits = replace(running(), reason="StorageUnavailable")
+    held = holder(waits, attempt(state), World((waits,), {}, {}, nodes=None), {}, NOW)
+    assert (held.leaving, held.refused) == (False, True)

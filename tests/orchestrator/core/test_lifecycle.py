@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import Source
-from orchestrator.core.actions import CreateGroup
+from orchestrator.core.actions import CreateGroup, ReviseGroup
+from orchestrator.core.claims import Turn
 from orchestrator.core.group_spec import group_spec
 from orchestrator.core.lifecycle import START_MARGIN_S, decide_job, taken_down
 from orchestrator.core.lost_attempts import budgets
@@ -386,3 +387,8 @@ def test_a_run_that_has_finished_is_not_over_its_time() -> None:
     limited = running(spec=spec(timeouts={"run_hours": 1.0}), started_at=NOW - 3601)
     step = look(limited, attempt(report_version=4), seen(ranks=(finished,)))
     assert (step.job.state, step.attempt and step.attempt.state, step.actions) == (S.RUNNING, A.ACTIVE, ())
+
+
+def test_a_change_reaches_a_group_that_waits_for_storage() -> None:
+    step = look(running(turn=Turn(revision=1)), attempt(), seen(GroupPhase.RECOVERING, waits_for_storage=True, revision=0))
+    assert [type(action) for action in step.actions] == [ReviseGroup]

@@ -123,3 +123,15 @@ def test_down_waits_for_a_group_that_is_about_to_report_its_end(place: Place, si
     assert down(place) == []
     place.look(3)
     assert (place.service.job(job.id).state, place.service.job(job.id).attempt) == (JobState.SUCCEEDED, 1)
+
+
+def test_down_cuts_short_a_suspend_that_waits_for_storage(place: Place) -> None:
+    job, _ = trains(place)
+    place.cluster.storage.away_until = place.clock.now() + 7200
+    go_on(place)
+    place.service.suspend(job.id)
+    place.look(10)
+    assert place.service.job(job.id).reason == "StorageUnavailable"
+    began = place.clock.now()
+    assert down(place) == []
+    assert place.clock.now() - began < 60

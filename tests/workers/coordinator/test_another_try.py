@@ -21,6 +21,7 @@ import keepstep
 generation = int(os.environ["KEEPSTEP_GENERATION"])
 run = keepstep.start()
 total = run.restore(total=np.zeros(1)).total
+first = run.steps
 while True:
     if {when}:
         raise {error}
@@ -39,6 +40,7 @@ FAILED_READ, FULL_DISK = "OSError(errno.EIO, 'Input/output error')", "OSError(er
         pytest.param("(run.steps, generation) == (7, 0)", FAILED_READ, ("SUCCEEDED", 1, 30, False), "error after step 7", id="failed read"),
         pytest.param("(run.steps, generation) == (30, 0)", FAILED_READ, ("SUCCEEDED", 1, 30, True), "may have skipped", id="at the end"),
         pytest.param("run.steps == 7", "KeyError('lable')", ("FAILED", 2, 7, False), "a second try got no further", id="bug"),
+        pytest.param("run.steps > first", "KeyError('lable')", ("FAILED", 3, 3, False), "after each step", id="typo after run.step"),
         pytest.param("run.steps == 7 * (generation + 1)", "MemoryError", ("SUCCEEDED", 4, 30, False), "code 0", id="leak"),
         pytest.param("run.steps == 7", FULL_DISK, ("LOST", 2, 7, False), "Free some space", id="full disk"),
     ],

@@ -241,6 +241,8 @@ def follow(before: Group, failure: Verdict, steps: list[int]) -> str:
         pytest.param(INFRASTRUCTURE, {"cause": Cause.CANNOT_START}, [5] * 30, "r" * 5 + "L" * 25, id="no storage"),
         pytest.param(INFRASTRUCTURE, {"drill": "kill"}, [5] * 30, "r" * 5 + "L" * 25, id="drills"),
         pytest.param(INFRASTRUCTURE, {"signal": 11}, [5] * 7, "rrrrrLF", id="a segfault in two attempts"),
+        pytest.param(INFRASTRUCTURE, {"signal": 9}, [5] * 30, "r" * 5 + "L" * 25, id="kills from outside"),
+        pytest.param(USER, {"cause": Cause.EXCEPTION}, [1, 2, 3], "rrF", id="a typo after run.step"),
         pytest.param(UNKNOWN, {"cause": Cause.HANG}, [5] * 4, "rrLF", id="a hang in two attempts"),
         pytest.param(USER, {"cause": Cause.EXCEPTION}, [5, 6, 9, 9], "rrrF", id="an error that returns"),
         pytest.param(USER, {"cause": Cause.EXIT_CODE}, [5, 5], "rF", id="an exit code"),
@@ -290,3 +292,9 @@ def test_the_steps_after_a_rollback_earn_another_try() -> None:
     error = replace(verdict(USER), cause=Cause.EXCEPTION)
     once, _ = charge(training(max_user_errors="auto"), NOW, error)
     assert follow(begin_repeat(abandon(once, Cause.NON_FINITE, 0, 50), NOTHING, NOW), error, [20, 20]) == "rF"
+
+
+@pytest.mark.parametrize(("cause", "expected"), [(Cause.EXCEPTION, "rF"), (Cause.EXIT_CODE, "FF")])
+def test_another_exception_at_the_same_step_earns_a_last_try(cause: Cause, expected: str) -> None:
+    once, _ = charge(training(max_user_errors="auto"), NOW, replace(verdict(USER, "first"), cause=cause))
+    assert follow(once, replace(verdict(USER, "second"), cause=cause), [40, 40]) == expected
