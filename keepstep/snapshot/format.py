@@ -26,7 +26,8 @@ import xxhash
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.tree import StateError, unflatten
 
-FORMAT = 2
+FORMAT = 3  # the newest. Only checkpoints with separate replicas need it
+USUAL_FORMAT = 2
 FOLDER = "checkpoints"
 FROZEN = "frozen"  # folder next to those of the checkpoints
 BASE_PREFIX = "base-"
@@ -81,6 +82,7 @@ class NodeShare:
     nan_bytes: int = 0  # size of its arrays that contain NaN
     replica_xxh3: str = ""  # of the block checksums of all shared arrays on this node
     has_digests: bool = False  # its ranks have published digests of their replicas at this step
+    format: int = USUAL_FORMAT  # that a reader of its files must know
 
 
 @dataclass(frozen=True)
@@ -108,7 +110,7 @@ class Manifest:
     finite: bool = True  # False if a rank's metrics had stayed NaN or infinite
     ruined: bool = False  # True if NaN has spread through the arrays
     elastic: bool = False  # in format 1, only ``inline`` has this fact
-    format: int = FORMAT
+    format: int = USUAL_FORMAT
     inline: InlineTrees | None = None
 
     def allows_elastic(self) -> bool:
@@ -247,7 +249,7 @@ def _is_plausible(manifest: Manifest) -> bool:
     of_files = (number for file in manifest.files for number in (file.bytes, file.node, file.index_bytes))
     numbers = (manifest.attempt, manifest.generation, manifest.step, *of_files)
     return (
-        manifest.format in (1, FORMAT)
+        manifest.format in (1, USUAL_FORMAT, FORMAT)
         and _JOB_ID.fullmatch(manifest.job_id) is not None
         and max(manifest.attempt, manifest.generation) < 10**9
         and sum(file.bytes for file in manifest.files) < 1 << 62

@@ -278,7 +278,7 @@ class Job:
         assert self.wait(180)["state"] == "FAILED"
         *_, first, second = self.items("incidents")
         assert (first["cause"], second["cause"]) == ("non_finite", "non_finite")
-        assert 0 < first["resumed_step"] < int(re.findall(r"since step (\d+)", first["message"])[0])
+        assert 0 < first["resumed_step"] < int(re.findall(r"(?:since step|steps \d+ to) (\d+)", first["message"])[0])
         assert {"NonFinite", "RestoreTested"} <= set(self.reasons())
         assert self.messages("Restoring", "going back to the checkpoint")
 

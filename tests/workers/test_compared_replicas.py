@@ -10,9 +10,11 @@ from typing import Any
 import pytest
 
 import keepstep
+from keepstep.checkpoint import CheckpointWarning
 from keepstep.reasons import EventReason
+from keepstep.snapshot.format import MANIFEST, parse_manifest
 from tests.workers.local_agents import led_spec
-from workers.contract.messages import Outcome
+from workers.contract.messages import Origin, Outcome
 from workers.policy.group import Group, Stage
 
 pytestmark = pytest.mark.slow
@@ -50,7 +52,7 @@ for step in range(1, 21):
     train(ddp, optimizer, step)
 torch.save(dict(ddp.module.named_parameters()), f"undisturbed-{run.rank}")
 ddp, optimizer = build()
-run.restore(model=ddp, optimizer=optimizer)
+run.restore(model=ddp, optimizer=optimizer, elastic=case == "inner")
 while (step := run.steps + 1) <= 20:
     if case in ("inner", "no_sync") and step == 5:
         wait_for(os.environ["KEEPSTEP_SHM"] + "/separate-replicas")
@@ -69,6 +71,12 @@ if case == "ema" and run.rank == 0:
     for weight in ddp.parameters():
         weight.data.mul_(0.5)
 """
+RESIZED = """
+saved = torch.load(f"../../work/undisturbed-{run.rank % 2}")
+assert all(weight.equal(saved[name]) for name, weight in ddp.module.named_parameters())
+train(ddp, optimizer, 21)
+run.step()
+"""
 Train = Callable[..., Group]
 
 
@@ -85,12 +93,17 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
             await local.until(lambda: local.coordinator.group.stage is Stage.ENDED, 240)
             group = local.coordinator.group
         assert (group.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 20), [event.message for event in group.events]
+        assert read_format(group) == (3 if case in ("inner", "no_sync") else 2)
         for rank in range(ranks):
             saved = keepstep.load(group.checkpoints[-1].url, rank=rank).read()
             assert all(saved[name].equal(weight) for name, weight in torch.load(tmp_path / "work" / f"undisturbed-{rank}").items())
         return group
 
     return lambda *args: asyncio.run(main(*args))
+
+
+def read_format(group: Group) -> int:
+    return parse_manifest(Path(group.checkpoints[-1].url, MANIFEST).read_bytes()).format
 
 
 def list_alarms(group: Group) -> list[str]:
@@ -105,11 +118,34 @@ def test_a_flipped_bit_is_repaired(train: Train, nodes: int, ranks: int, blamed:
     assert [(i.cause, i.blamed_rank, i.resumed_step) for i in group.incidents] == [("replicas_differ", blamed, 12)]
 
 
-def test_a_script_that_bypasses_ddp_is_named_and_resumes_exactly(train: Train) -> None:
+def test_a_script_that_bypasses_ddp_is_named_and_resumes_exactly(train: Train, tmp_path: Path) -> None:
     group = train("inner")
     (alarm,) = list_alarms(group)
     assert all(words in alarm for words in ("at step 3", "model/0.weight", "python train.py"))
     assert [(i.cause, i.restored_from) for i in group.incidents] == [("signal", "memory")]
+    url = group.checkpoints[-1].url
+    with pytest.warns(CheckpointWarning, match="differ between the ranks"):
+        exported = keepstep.load(url).export(tmp_path / "any.safetensors").read_bytes()
+    by_rank = [keepstep.load(url, rank=rank).export(tmp_path / f"{rank}.safetensors").read_bytes() for rank in (0, 1)]
+    assert exported == by_rank[0] != by_rank[1]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("ranks", [1, 3])
+def test_each_rank_gets_one_whole_replica_in_a_resize(train: Train, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ranks: int) -> None:
+    from tests.workers.local_group import coordinated
+
+    source = train("inner")
+    origin = Origin(source.spec.job_id, source.checkpoints[-1].url, 20)
+    fields: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "origin": origin, "env": {"CASE": "inner"}}
+
+    async def main() -> Group:
+        async with coordinated(led_spec(tmp_path / "resized", processes_per_node=ranks, **fields), monkeypatch, SCRIPT + RESIZED) as local:
+            await local.until(lambda: local.coordinator.group.stage is Stage.ENDED, 240)
+            return local.coordinator.group
+
+    group = asyncio.run(main())
+    assert (group.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 21), group.message
 
 
 @pytest.mark.parametrize(

@@ -36,11 +36,13 @@ while run.steps < 250:
 """
 
 
-def train(storage: Path, patch: pytest.MonkeyPatch, factor: str, at: int, returns: str = "", **changes: Any) -> GroupReport:
+def train(
+    storage: Path, patch: pytest.MonkeyPatch, factor: str, at: int, returns: str = "", script: str = SCRIPT, **changes: Any
+) -> GroupReport:
     env = {"FACTOR": factor, "AT": str(at), "RETURNS": returns}
 
     async def run() -> GroupReport:
-        async with coordinated(led_spec(storage, every_steps=100, env=env, **changes), patch, SCRIPT) as group:
+        async with coordinated(led_spec(storage, every_steps=100, env=env, **changes), patch, script) as group:
             await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, 120)
             return await group.coordinator.report()
 
@@ -84,3 +86,22 @@ def test_a_rise_on_the_last_rank_warns_and_has_a_curve(tmp_path: Path, monkeypat
     history = JobHistory(str(tmp_path))
     for curves in (history.overview((), 0, 999, 999), history.page((), 0)[0]):
         assert (len(curves["loss"]), curves["rank"][-1, 2]) == (250, 0)
+
+
+FINDER = """
+import numpy as np
+import keepstep
+run = keepstep.start()
+state = run.restore(state={"w": np.ones(5000)}).state
+while (step := run.steps + 1) <= 20:
+    state = {"w": np.ones(5000) if step == 10 else state["w"] * (np.nan if step == 5 else 0.5)}
+    run.step(state=state, loss=state["w"][0])
+"""
+
+
+def test_a_script_that_recovers_from_nan_is_told_the_setting_that_keeps_its_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    report = train(tmp_path / "default", monkeypatch, "", 0, script=FINDER)
+    assert (report.outcome, "restart.divergence=warn" in report.message) == (Outcome.FAILED, True)
+    report = train(tmp_path, monkeypatch, "", 0, script=FINDER, divergence="warn")
+    assert (report.outcome, report.incidents) == (Outcome.SUCCEEDED, ())
+    np.testing.assert_array_equal(keepstep.load(catalog(str(tmp_path))[0].url).read("state")["w"], 0.5**10)

@@ -20,8 +20,10 @@ from keepstep.snapshot.file_index import FilePlan, RunningSums, plan_file
 from keepstep.snapshot.format import (
     COMMITTED,
     FOLDER,
+    FORMAT,
     FROZEN,
     MANIFEST,
+    USUAL_FORMAT,
     FileEntry,
     Manifest,
     NodeShare,
@@ -39,6 +41,7 @@ from keepstep.snapshot.format import (
 from keepstep.snapshot.layout import partition, specs_from_json
 from keepstep.snapshot.slots import Part
 from keepstep.snapshot.tree import LeafSpec, StateError
+from keepstep.stages.saved import REPLICA
 from workers.checkpoint.catalog import record_of
 from workers.checkpoint.frozen_files import FrozenFiles
 from workers.checkpoint.nan_check import is_ruined, nan_bytes
@@ -103,7 +106,9 @@ def write_share(
         replica = xxhash.xxh3_64_hexdigest(b"".join(part.slot.sums for part in shared))
     agreed = xxhash.xxh3_64_hexdigest(json.dumps([vars(tree), sorted(tied.items())]).encode())
     digested = all(any((d.generation, d.step) == (generation, step) for d in read_digests(shm, rank)) for rank in ranks)
-    return NodeShare(node_index, node_count, list(ranks), entries, agreed, is_finite(trees), allows_elastic(trees), nan, replica, digested)
+    is_separate = any(REPLICA in json.dumps(each.skeleton) for each in trees)  # in any stage
+    facts = (is_finite(trees), allows_elastic(trees), nan, replica, digested, FORMAT if is_separate else USUAL_FORMAT)
+    return NodeShare(node_index, node_count, list(ranks), entries, agreed, *facts)
 
 
 def _shared_files(parts: Sequence[PinnedPart], tied: Mapping[str, str], listed: Set[str], node_index: int, node_count: int) -> list[_File]:
@@ -160,7 +165,7 @@ def commit(
             url = places[is_frozen(file.name)].url
             raise StateError(f"{url}/{file.name} has {found} bytes, but its writer reported {file.bytes}; not committed")
     facts = (all(share.finite for share in shares), is_ruined(shares), all(share.elastic for share in shares))
-    manifest = Manifest(job_id, attempt, generation, step, world_size, nodes, started_at, now, files, *facts)
+    manifest = Manifest(job_id, attempt, generation, step, world_size, nodes, started_at, now, files, *facts, max(s.format for s in shares))
     data = manifest_bytes(manifest)
     check(storage_url, FolderOwner(job_id, attempt, generation))
     if not wanted():

@@ -47,6 +47,7 @@ def _find_ways_back(group: Group, sound: Sequence[CheckpointFound], older: int) 
     kept = [*thin_out(good, last, older), *[c for c in good if c.finite and c.problem is None][:1]]
     for step in group.protection.good_steps:
         kept += [c for c in good if c.step <= step][:1]
+        kept += [c for c in sound if c.step <= step][:1]  # its NaN may have nothing to do with the alarm
     return {c.url for c in kept}
 
 

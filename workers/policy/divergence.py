@@ -47,8 +47,12 @@ def _saves_good_state(group: Group, seen: Observation, bad_step: int) -> bool:
 
 
 def _find_in_samples(ranks: list[RankReport]) -> _NanFinding | None:
-    step, rank = min(((rank.nan_step, rank.rank) for rank in ranks if rank.nan_step), default=(0, 0))
-    return _NanFinding(step, rank, f"the weights of rank {rank} have been NaN since step {step} at the latest") if step else None
+    first = min((rank for rank in ranks if rank.nan_step), key=lambda rank: rank.nan_step or 0, default=None)
+    if first is None or first.nan_step is None:
+        return None
+    earliest, step = (first.finite_step or first.restored or 0) + 1, first.nan_step
+    when = f"became NaN in one of the steps {earliest} to {step}" if earliest < step else f"have been NaN since step {step}"
+    return _NanFinding(step, first.rank, f"the weights of rank {first.rank} {when}")
 
 
 def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
@@ -95,7 +99,7 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Turn:
     if not _has_snapshots(group):
         return stop_ruined(group, now, verdict, good_step, Reason.NON_FINITE, "KeepStep has no snapshots of it, so it cannot roll back")
     if has_tried(group, verdict.cause, nan.step):
-        why = "a rollback has not helped. Check that step's data and the learning rate, or allow NaN with restart.divergence=warn"
+        why = "a rollback has not helped. Check the data and the learning rate there. If you expect NaN, set restart.divergence=warn"
         return stop_ruined(group, now, verdict, nan.step - 1, Reason.NON_FINITE, why)
     text = f"{nan.evidence}. KeepStep goes back to an earlier checkpoint and tries once more. If the NaN returns, the job stops"
     return roll_back(group.say(now, EventReason.DIVERGED, text, nan.rank), now, verdict, good_step, nan.step)

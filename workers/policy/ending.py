@@ -58,8 +58,21 @@ def finish(group: Group, seen: Observation, now: float) -> Decision:
         group = group.say(now, EventReason.FINISHED_WITHOUT_PROGRESS, text)
     only = group.spec.role_of(0) or "rank"
     message = f"the {only} exited with code 0" if group.spec.world_size == 1 else f"all {group.spec.world_size} ranks exited with code 0"
-    group, errors = _recall_errors(group, now)
+    group, errors = _recall_errors(_warn_of_final_nan(group, now), now)
     return close_group(group, now, Outcome.SUCCEEDED, Reason.COMPLETED, message + _no_step_remark(group) + errors)
+
+
+def _warn_of_final_nan(group: Group, now: float) -> Group:
+    """Warn if the last metrics are NaN, and no sample has cleared the weights since. A study's trial reports NaN as its result."""
+    rank = next((rank for rank in group.ranks if (rank.nonfinite_since or 0) > (rank.finite_step or 0)), None)
+    if rank is None or group.spec.trial:
+        return group
+    names = ", ".join(name for name, _ in rank.nonfinite)
+    text = (
+        f"rank {rank.rank} reported NaN or infinite values of {names} from step {rank.nonfinite_since} to the end. "
+        "The weights may be ruined, so check the result. Set restart.stop_on_nan to make such a job fail"
+    )
+    return group.say(now, EventReason.DIVERGED, text, rank.rank)
 
 
 def _recall_errors(group: Group, now: float) -> tuple[Group, str]:

@@ -72,9 +72,10 @@ def keep_good(group: Group, good_step: int) -> Group:
 
 
 def drop_abandoned(group: Group, catalog: tuple[CheckpointFound, ...]) -> list[CheckpointFound]:
-    """Return the checkpoints that a start may use. If all are ruined, they hold NaN on purpose."""
+    """Return the checkpoints that a start may use. They hold NaN on purpose if all do, or if it has caused no rollback."""
     wanted = [c for c in catalog if not group.has_abandoned(c)]
-    if group.is_rolling_back and any(c.problem is None and not c.ruined for c in wanted):
+    is_after_nan = group.is_rolling_back and group.protection.rollbacks[-1].cause == Cause.NON_FINITE
+    if is_after_nan and any(c.problem is None and not c.ruined for c in wanted):
         return [c for c in wanted if not c.ruined]
     return wanted
 

@@ -21,6 +21,10 @@ LAUNCH_CAUSES = frozenset({"cannot_start", "start_timeout"})
 LOSS_CAUSES = frozenset({"agent_lost", "node_lost"})
 MOVE_CAUSE = "trial_move"
 CAUSES = LAUNCH_CAUSES | LOSS_CAUSES | {"signal", "hang", "hardware", "replicas_differ"}
+SUSPECT_AT_ONCE = {  # by cause, the message
+    MOVE_CAUSE: "A job was slow or kept failing on it, and is well on another node.",
+    "replicas_differ": "A job's replica on it differed from those of most other ranks.",
+}
 HALF_LIFE_S = 3 * DAY
 STRIKE_LIFE_S = 7 * DAY
 SUSPECT_SCORE = 1 + 0.5 ** (DAY / HALF_LIFE_S)  # two jobs within a day
@@ -125,15 +129,15 @@ def judge(change: NodeChange, excused: Collection[Strike], others: int, is_neede
 def _suspect(strikes: Sequence[Strike], others: int, now: float) -> Condition | None:
     launches = [strike for strike in strikes if strike.cause in LAUNCH_CAUSES]
     attempts = {(strike.job_id, strike.attempt) for strike in launches if now - strike.at < DAY}
-    is_left = any(strike.cause == MOVE_CAUSE and now - strike.at < HALF_LIFE_S for strike in strikes)
+    strong = [strike for strike in strikes if strike.cause in SUSPECT_AT_ONCE and now - strike.at < HALF_LIFE_S]
     if score(launches, now) >= SUSPECT_SCORE or len(attempts) >= FAILED_LAUNCHES:
         strikes, keep, reason, what = launches, KEEP_NODES_AFTER_LAUNCHES, "FailedLaunches", "could not start"
         if count_witnesses(s for s in launches if s.cause == "cannot_start" and now - s.at < QUEUE_WINDOW_S) >= QUEUE_WITNESSES:
             keep = 0
     elif score(strikes, now) >= SUSPECT_SCORE:
         keep, reason, what = KEEP_NODES, "FailedJobs", "failed"
-    elif is_left:
-        return _suspect_after_move(strikes, now)
+    elif strong:
+        return _suspect_at_once(strong[-1], now)
     else:
         return None
     jobs = {strike.job_id: strike.cause for strike in strikes}
@@ -144,12 +148,11 @@ def _suspect(strikes: Sequence[Strike], others: int, now: float) -> Condition | 
     return ServerCondition.SUSPECT.condition(_action(is_confirmed, others, keep), reason, message, remedy, now, evidence)
 
 
-def _suspect_after_move(strikes: Sequence[Strike], now: float) -> Condition:
+def _suspect_at_once(strike: Strike, now: float) -> Condition:
     """It only warns, because one job can stage all of this."""
-    job_id = next(strike.job_id for strike in reversed(strikes) if strike.cause == MOVE_CAUSE)
-    message = "A job was slow or kept failing on it, and is well on another node."
+    job_id, message = strike.job_id, SUSPECT_AT_ONCE[strike.cause]
     remedy = f"Find the cause with `keepstep events {job_id}` and repair it."
-    return ServerCondition.SUSPECT.condition(HealthAction.WARN, "FailedJobs", message, remedy, now, f"{job_id} ({MOVE_CAUSE})")
+    return ServerCondition.SUSPECT.condition(HealthAction.WARN, "FailedJobs", message, remedy, now, f"{job_id} ({strike.cause})")
 
 
 def _flapping(record: NodeRecord, others: int, now: float) -> Condition | None:

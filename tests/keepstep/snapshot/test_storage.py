@@ -183,7 +183,7 @@ def test_newer_format_is_refused(shm: Path, tmp_path: Path, monkeypatch: pytest.
     (folder / "manifest.json").write_text(json.dumps(outer))
     (ref,) = catalog(str(tmp_path))
     assert ref.problem == CheckpointProblem(
-        Unfit.UNSUITED, "the manifest has format 99, but this version reads only up to 2. Use a newer KeepStep"
+        Unfit.UNSUITED, "the manifest has format 99, but this version reads only up to 3. Use a newer KeepStep"
     )
     assert verify(str(folder)) == ref.problem
 

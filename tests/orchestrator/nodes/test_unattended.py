@@ -84,3 +84,12 @@ def test_moves_of_one_job_only_warn_until_a_check_passes(is_for_speed: bool, has
     fleet.checked(PASSED)
     fleet.look()
     assert fleet.advice.status == "healthy"
+
+
+def test_one_outlier_among_replicas_only_warns_until_a_check_passes() -> None:
+    fleet = Fleet(5)
+    fleet.blame("job-a", cause="replicas_differ")
+    assert (fleet.advice.status, fleet.cordoned) == ("warning", [])
+    fleet.look(DAY)
+    fleet.checked(PASSED)
+    assert fleet.advice.status == "healthy"

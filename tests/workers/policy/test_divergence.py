@@ -7,13 +7,32 @@ from typing import Any
 
 import pytest
 
-from tests.workers.make import END, GENERATION, NOW, RAISED, TRAINS, committed, ended, look, rank, ranks_seen, said, spec, status
+from tests.workers.make import (
+    END,
+    GENERATION,
+    NOW,
+    RAISED,
+    TRAINS,
+    committed,
+    ended,
+    found,
+    idle,
+    look,
+    rank,
+    ranks_seen,
+    said,
+    spec,
+    status,
+)
 from workers.contract.agent_messages import LossRise
 from workers.contract.messages import RankReport
 from workers.contract.protection import Rollback
+from workers.policy.causes import Cause
 from workers.policy.checkpoint_actions import SaveCheckpoint
+from workers.policy.checkpoint_retention import to_prune
 from workers.policy.group import Group, Stage
 from workers.policy.restart import decide_group
+from workers.policy.rollback import abandon, drop_abandoned, keep_good
 
 RUINED, NAN = replace(committed(40), ruined=True), rank(1, nan_step=38)
 METRICS: dict[str, Any] = {"nonfinite": (("loss", 38),), "nonfinite_since": 38}
@@ -77,3 +96,30 @@ def test_a_rise_is_reported_once_and_rolls_back_only_on_request(before: Group, r
     decision = decide_group(before, seen, NOW)
     assert (decision.reason, decision.group.protection.good_steps) == (reason, (25,))
     assert said(decide_group(decision.group, seen, NOW)).count("Diverged") == 1
+
+
+@pytest.mark.parametrize(("finite_step", "words"), [(37, "since step 38"), (30, "steps 31 to 38"), (None, "steps 1 to 38")])
+def test_the_message_names_all_steps_since_the_last_sound_sample(finite_step: int | None, words: str) -> None:
+    assert words in decide_group(tried("non_finite"), ranks_seen(rank(0), replace(NAN, finite_step=finite_step)), NOW).group.message
+
+
+@pytest.mark.parametrize(
+    ("changes", "warns"), [({"restored_at": None}, True), ({"finite_step": 40}, False), ({"nonfinite_since": None}, False)]
+)
+def test_a_job_that_ends_on_nan_metrics_warns_unless_its_weights_are_sound(changes: dict[str, Any], warns: bool) -> None:
+    before = replace(TRAINS.go(Stage.FINISHING, NOW), checkpoints=(), ranks=(ended(0, **METRICS | changes),))
+    decision = decide_group(before, idle(), NOW)
+    assert (decision.reason, "Diverged" in said(decision)) == ("Completed", warns)
+
+
+NAN_ON_PURPOSE = tuple(replace(found(step), ruined=step > 10) for step in range(90, 0, -10))
+
+
+@pytest.mark.parametrize(("cause", "step"), [(Cause.NON_FINITE, 10), (Cause.REPLICAS_DIFFER, 90), (Cause.LOSS_RISE, 90)])
+def test_only_a_rollback_for_nan_skips_checkpoints_with_nan(cause: Cause, step: int) -> None:
+    assert drop_abandoned(abandon(TRAINS, cause, 95, 96), NAN_ON_PURPOSE)[0].step == step
+
+
+def test_the_last_checkpoint_before_an_alarm_stays_despite_older_nan() -> None:
+    removed = to_prune(keep_good(TRAINS, 35), found(90).url, NAN_ON_PURPOSE)
+    assert [found(step).url in removed for step in (10, 20, 30)] == [False, True, False]
