@@ -120,6 +120,9 @@ def rank_overview(newest: Sequence[FeedItem]) -> list[FeedItem]:
         has_ended = times.get((item.job_id, ENDED_BY.get(item.reason, "")), 0.0) > item.at
         return has_ended or (trains_again and item.reason != Reason.UNREACHABLE)  # an unreachable job keeps its state
 
+    def order(item: FeedItem) -> tuple[float, ...]:
+        is_final = item.state is not None and item.state.final
+        return item.is_over, item.job_id is None, NOTABLE[item.reason].tone is not Tone.BAD, is_final, -item.at
+
     items = [replace(item, is_over=is_over(item)) for item in newest if item.reason in TROUBLE]
-    items.sort(key=lambda item: (item.is_over, item.job_id is None, NOTABLE[item.reason].tone is not Tone.BAD, -item.at))
-    return items[:OVERVIEW_ROWS]
+    return sorted(items, key=order)[:OVERVIEW_ROWS]

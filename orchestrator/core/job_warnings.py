@@ -33,7 +33,8 @@ def of_job(job: Job, warnings: Sequence[Event]) -> list[Event]:
 
 
 def _is_over(warning: Event, job: Job) -> bool:
-    return warning.reason == EventReason.SAVING_OVERDUE and warning.at != job.backlog.overdue_since
+    since = job.backlog.overdue_since
+    return warning.reason == EventReason.SAVING_OVERDUE and (since is None or warning.at < since)
 
 
 def of_incident(incident: Incident, warnings: Iterable[Event]) -> list[Event]:

@@ -79,6 +79,10 @@ class Backlog:
     write_s: float = 0.0
     overdue_since: float | None = None
 
+    @property
+    def lacks_checkpoints(self) -> bool:
+        return self.lags.get(Tier.CHECKPOINTS, Lag()).is_overdue
+
 
 @dataclass(frozen=True)
 class Job:

@@ -39,7 +39,8 @@ class TrialMove:
     proof_s: float  # of training without trouble show that the job is well
     slow_step_s: float | None = None  # None: the trouble is crashes
     successor: NodePlace | None = None
-    trained_s: float = 0.0  # at the move
+    trained_s: float = 0.0  # at the move; until then, when a slow job asked for it
+    is_wait_reported: bool = False
 
     @property
     def is_for_speed(self) -> bool:

@@ -14,7 +14,6 @@ from keepstep.protocol.sanitizing import cut_text
 from keepstep.reasons import CONTROL, EventReason, Reason
 from orchestrator.core.access import AuditEntry
 from orchestrator.core.actions import JobStep
-from orchestrator.core.model import Lag, Tier
 from orchestrator.core.nodes.records import DAY, KEEPSTEP, NodeEvent, NodeReason
 from orchestrator.core.pauses import is_long_pause
 from orchestrator.core.states import JobState
@@ -57,8 +56,8 @@ TEXTS: dict[str, str] = {
 }
 # Events whose notice quotes the job, and what its owner must do.
 ADVICE = {
-    NoticeEvent.RESUME_DIFFERS: "Check that the script saves all its state",
-    NoticeEvent.CURVE_JUMPED: "Check that the script saves all its state",
+    NoticeEvent.RESUME_DIFFERS: "Check what the script saves",
+    NoticeEvent.CURVE_JUMPED: "Check what the script saves",
     NoticeEvent.SAVING_OVERDUE: "KeepStep keeps trying. You must act unless the event SavingResumed has followed",
     NoticeEvent.DIVERGED: "You need not act if KeepStep has rolled back and the loss is normal again. Otherwise the job wastes its time",
     NoticeEvent.REPLICAS_DIFFER: "You need not act if KeepStep has rolled back. Otherwise check the script",
@@ -131,9 +130,9 @@ def about_job(step: JobStep) -> list[Notice]:
 def _episode(step: JobStep, event: NoticeEvent) -> str | None:
     """A pause while checkpoints are overdue is the same outage. A job that now waits for its user is always news."""
     job = step.job
-    lacks_checkpoints = job.backlog.lags.get(Tier.CHECKPOINTS, Lag()).is_overdue
+    lacks_checkpoints = job.backlog.lacks_checkpoints
     if event is NoticeEvent.SAVING_OVERDUE or (event is NoticeEvent.LONG_PAUSE and lacks_checkpoints):
-        return f"{job.id} overdue {job.backlog.overdue_since}"
+        return f"{job.id} overdue {job.backlog.overdue_since} {lacks_checkpoints}"
     if event not in ADVICE:
         return None
     restarts = any(each.reason == EventReason.FAILURE for each in step.events)

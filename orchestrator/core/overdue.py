@@ -41,7 +41,7 @@ def watch_saving(d: JobDecision, report: GroupReport, new_events: Iterable[Group
     elif report.ranks:
         backlog = _after_steps(backlog, d.job, report, d.now)
     late = {tier: lag for tier, lag in backlog.lags.items() if lag.is_overdue}
-    if late and old.overdue_since is None:
+    if (late and old.overdue_since is None) or (backlog.lacks_checkpoints and not old.lacks_checkpoints):
         d.reported_texts += [lag.cause for lag in late.values()]
         d.tell(EventReason.SAVING_OVERDUE, _describe(d.job, late))
     elif not late and old.overdue_since is not None and lags:
@@ -90,9 +90,17 @@ def _after_steps(backlog: Backlog, job: Job, report: GroupReport, now: float) ->
             new = replace(new, written=report.saving.bytes, idle_s=0.0)
         elif lag.saved_step == job.backlog.lags.get(tier, Lag()).saved_step:
             new = replace(new, steps=lag.steps + steps, seconds=lag.seconds + seconds, idle_s=lag.idle_s + seconds)
+        new = _without_lost_steps(new, report.step)
         is_late = _lacks_checkpoint(job, new, backlog.write_s, now) if tier is Tier.CHECKPOINTS else _lacks_snapshot(job, new)
         lags[tier] = replace(new, is_overdue=lag.is_overdue or (is_late and new.idle_s > GRACE_STEPS * step_s))
     return replace(backlog, lags=lags, step=report.step)
+
+
+def _without_lost_steps(lag: Lag, step: int | None) -> Lag:
+    """After a restart or a rollback, the next save is further away again."""
+    if not step or lag.steps <= (unsaved := max(0, step - lag.saved_step)):
+        return lag
+    return replace(lag, steps=unsaved, seconds=lag.seconds * unsaved / lag.steps)
 
 
 def _lacks_snapshot(job: Job, lag: Lag) -> bool:

@@ -114,6 +114,9 @@ class _ReportValidator:
         if report.nodes is not None and not self._fits_spec(report.nodes, report.phase):
             self._problems.append("its number of nodes does not fit the job's resources")
             report = replace(report, nodes=None)
+        if (first := report.first_restore) and (first.step < 0 or (first.newest_step is not None and first.newest_step < first.step)):
+            self._problems.append("its first restore has impossible steps")
+            report = replace(report, first_restore=None)
         ranks = self._keep(report.ranks, self._is_own_rank, "a rank or its node is not part of the attempt")
         return replace(
             report,

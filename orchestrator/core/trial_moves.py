@@ -29,6 +29,7 @@ RETURNED_CRASHES = 2  # on its successor; one may be chance
 KEPT_CRASHES = KEPT_RESULTS = 8
 PROOF_GAPS = 5  # random crashes pause for so many times the longer of two gaps in 1 of 21 cases
 MIN_PROOF_S = 60.0
+LONG_WAIT_S = 600.0  # of slow training; a free node is warm sooner
 REST_S = DAY  # after a move that did not help
 
 Places = Mapping[int, NodePlace]  # by rank
@@ -129,7 +130,7 @@ def _move_for_speed(d: JobDecision, history: NodeHistory, places: Places) -> Tri
     if not _moves_without_loss(d.job) or (rank := _find_rank(places, speed.slow_node_id)) is None:
         return None
     _announce(d, f"waiting for a slow rank on node {places[rank].label} has cost {format_duration(speed.lost_s)}")
-    return TrialMove(places[rank], rank, 2 * speed.lost_s, slow_step_s=speed.step_times[-1])
+    return TrialMove(places[rank], rank, 2 * speed.lost_s, slow_step_s=speed.step_times[-1], trained_s=_trained_s(d))
 
 
 def _find_rank(places: Places, node_id: str | None) -> int | None:
@@ -158,9 +159,18 @@ def _await_move(d: JobDecision, history: NodeHistory, move: TrialMove, places: P
     else:
         is_over = _has_proof(d, history, move) or all(crash.node_id != move.node.node_id for crash in history.crashes)
     if not is_over:
-        return history
+        return replace(history, move=_report_wait(d, move))
     d.tell(EventReason.NODES_CHANGING, f"node {move.node.label} no longer stands out, so the job stays there")
     return replace(history, move=None, crashes=tuple(crash for crash in history.crashes if crash.node_id != move.node.node_id))
+
+
+def _report_wait(d: JobDecision, move: TrialMove) -> TrialMove:
+    """Warn once if the job cannot leave a slow node. If that was slow from the start, ``slowdowns`` has no speed to compare with."""
+    if not move.is_for_speed or move.is_wait_reported or _trained_s(d) - move.trained_s < LONG_WAIT_S:
+        return move
+    advice = f"Free or add a node, or see `keepstep usage {d.job.id}`"
+    d.tell(EventReason.SLOWDOWN, f"the job keeps waiting for node {move.node.label} in each step, and has no other node to try. {advice}")
+    return replace(move, is_wait_reported=True)
 
 
 # after the move

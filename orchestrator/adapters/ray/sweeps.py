@@ -13,6 +13,7 @@ from typing import Any
 
 POLL_INTERVAL_S = 0.05
 BATCH = 20  # groups per task; some have processes that take seconds to end
+KEPT_RESULTS = 200  # of one node; a caller that returns for an older one gets a new cleanup
 Survivors = dict[str, list[int]]  # group or node address: pids that survived SIGKILL
 
 
@@ -50,6 +51,8 @@ class NodeQueue:
             for begun in keys:
                 del self._waiting[begun]
         result = self._finished.pop(key, None)
+        while len(self._finished) > KEPT_RESULTS:
+            del self._finished[next(iter(self._finished))]
         if isinstance(result, Exception):
             raise result
         return result

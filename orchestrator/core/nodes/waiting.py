@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
+from itertools import islice
 
 from orchestrator.core.model import Job, Node, NodeState, Wish, World
 from orchestrator.core.nodes.checks import awaits_first_check, jobs_wait
@@ -35,15 +36,19 @@ def apply_cordons(world: World, records: Mapping[str, NodeRecord], now: float, m
 def find_needed(records: Collection[NodeRecord], jobs: Iterable[Job]) -> set[str]:
     """Return the names of flapping or automatically cordoned nodes without which a job lacks nodes, or has none to fall back on."""
     usable = [record for record in records if record.is_worker and record.manual is None and record.notice is None]
-    doubtful = {record.name for record in usable if record.automatic or len(record.losses) >= FLAPS}
+    doubtful = {record.name: record.seen for record in usable if record.automatic or len(record.losses) >= FLAPS}
     needed: set[str] = set()
     if not doubtful:
         return needed
     wanted = (job.spec.resources for job in jobs if job.desired is Desired.RUN)
     for need, fewest, most in {(need_per_node(one), one.min_nodes or one.nodes, one.nodes) for one in wanted}:
-        fitting = {record.name for record in usable if _suits(record.seen, need)}
-        if len(fitting - doubtful) <= most and fewest <= len(fitting):
-            needed |= fitting & doubtful
+        fitting = {name for name, node in doubtful.items() if _suits(node, need)}
+        if fitting <= needed:
+            continue
+        others = (record for record in usable if record.name not in doubtful and _suits(record.seen, need))
+        sound = len(list(islice(others, most + 1)))  # counting all would take most of a pass
+        if sound <= most and fewest <= sound + len(fitting):
+            needed |= fitting
     return needed
 
 

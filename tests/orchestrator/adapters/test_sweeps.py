@@ -87,3 +87,13 @@ def test_a_failed_task_is_reported_once_and_then_restarted(tasks: Tasks, machine
     tasks.ready.set()
     assert machines.sweep("a.1", ["m"], 5.0) == ({}, [])
     assert len(tasks.begun) == 2
+
+
+def test_the_oldest_uncollected_results_are_forgotten(tasks: Tasks, machines: Sweeps, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sweeps, "KEPT_RESULTS", 1)
+    for key in ("a.1", "b.1", "c.1"):
+        machines.sweep(key, ["m"], 0.0)
+    tasks.ready.set()
+    for key in ("c.1", "b.1", "a.1"):
+        assert machines.sweep(key, ["m"], 5.0) == ({}, [])
+    assert [keys for _, keys in tasks.begun] == [["a.1"], ["b.1", "c.1"], ["a.1"]]

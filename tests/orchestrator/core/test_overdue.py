@@ -62,6 +62,8 @@ def stops(first: int, last: int = 10**6) -> StepOf:
         pytest.param({"stored": stops(100, 600), "memory": stops(100, 700)}, [320, 700], id="one episode"),
         pytest.param({"stored": lambda step: step // 400 * 400}, [240, 400, 620, 800], id="two episodes"),
         pytest.param({"stored": lambda step: 15 if step < 500 else 5}, [240], id="a rollback saves nothing"),
+        pytest.param({"stored": lambda step: 100, "steps": [*range(100, 221, 20)] * 2}, [], id="repeated steps count once"),
+        pytest.param({"stored": stops(100), "steps": [*range(100, 221, 20), *range(160, 400, 20)]}, [320], id="a restart hides nothing"),
         pytest.param({"peers": stops(0), "nodes": 1}, [], id="one node"),
         pytest.param({"stored": stops(100), "step_s": 0.01}, [], id="only seconds are at risk"),
         pytest.param({"stored": stops(100), "written": int}, [], id="a slow write"),
@@ -88,3 +90,11 @@ def test_the_owner_learns_the_risk_and_the_end() -> None:
     assert [of_job(each.job, begun.events)[0].message.startswith("This is over") for each in (begun, ended)] == [False, True]
     assert about_job(ended) == []
     assert not {"SavingOverdue", "SavingResumed"} & EVENT_REASONS  # a job cannot forge them
+
+
+def test_overdue_parity_does_not_hide_overdue_checkpoints() -> None:
+    parity, both = train(peers=stops(100), stored=stops(600))
+    (first,), (second,) = about_job(parity), about_job(both)
+    assert "its checkpoints and its copies" in second.text
+    assert first.episode != second.episode
+    assert not any("This is over" in warning.message for warning in of_job(both.job, parity.events + both.events))

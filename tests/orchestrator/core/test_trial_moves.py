@@ -172,3 +172,10 @@ def test_other_work_has_its_own_speed(nodes: str, events: tuple[GroupEvent, ...]
     training.train(10, events=events)
     training.train(300, 2)
     assert not training.count("Slowdown")
+
+
+@pytest.mark.parametrize(("seconds", "slowdowns"), [(200, 0), (900, 1)])
+def test_a_node_that_is_slow_from_the_start_is_reported_if_the_job_cannot_leave(seconds: int, slowdowns: int) -> None:
+    training = Training()
+    training.train(seconds, 3, "b")
+    assert (training.unwanted, training.count("Slowdown: the job keeps waiting for node b")) == ("b", slowdowns)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from sqlalchemy import select, update
 
+from keepstep.protocol.report import Source
 from orchestrator.adapters.db.engine import writing
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, AUDIT, JOBS, NOTICES
@@ -25,6 +26,7 @@ from workers.contract.messages import (
     CheckpointCheck,
     CheckpointRecord,
     FailureClass,
+    FirstRestore,
     FollowUp,
     GroupEvent,
     Incident,
@@ -186,6 +188,12 @@ def test_a_notice_quotes_little_of_a_job_and_says_so(hostile: HostileJob) -> Non
     (notice,) = hostile.store._rows(select(NOTICES))
     assert notice.text.startswith('Job a reports: "\\".\\nuser admin')
     assert len(notice.text) < 600
+
+
+@pytest.mark.parametrize(("step", "newest", "problems"), [(0, None, 0), (7, 8, 0), (-1, None, 1), (7, 0, 1)])
+def test_a_first_restore_has_possible_steps(hostile: HostileJob, step: int, newest: int | None, problems: int) -> None:
+    hostile.report(first_restore=FirstRestore(step, Source.MEMORY, newest))
+    assert len(hostile.events("impossible steps")) == problems
 
 
 def test_saved_records_are_not_validated_again(hostile: HostileJob) -> None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 
 from orchestrator.core.claims import Turn
 from orchestrator.core.node_history import MoveResult, NodeHistory
+from orchestrator.core.nodes import waiting
 from orchestrator.core.nodes.checks import MAX_RETURNS, PROBATION_S
 from orchestrator.core.nodes.plan import BREAKER_CALM_S
 from orchestrator.core.nodes.records import DAY
@@ -93,3 +95,12 @@ def test_one_outlier_among_replicas_only_warns_until_a_check_passes() -> None:
     fleet.look(DAY)
     fleet.checked(PASSED)
     assert fleet.advice.status == "healthy"
+
+
+def test_one_cordon_does_not_compare_each_job_with_each_node() -> None:
+    fleet = Fleet(100)
+    fleet.report(fault())
+    jobs = [job(spec=spec(resources={"memory_gb": 1 + n / 100})) for n in range(10)]
+    with patch.object(waiting, "_suits", wraps=waiting._suits) as suits:
+        assert not waiting.find_needed(fleet.records.values(), jobs)
+    assert suits.call_count < len(fleet.nodes)

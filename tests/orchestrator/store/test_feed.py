@@ -5,7 +5,7 @@ from __future__ import annotations
 from orchestrator.adapters.db.statements import KEPT_COMMIT_EVENTS
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
-from orchestrator.core.feed import Summary, Topic
+from orchestrator.core.feed import OVERVIEW_ROWS, FeedItem, Summary, Topic, rank_overview
 from orchestrator.core.model import Event
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import NodeEvent
@@ -43,3 +43,9 @@ def test_a_job_keeps_only_its_newest_events_about_commits(store: SqlStore) -> No
         store.save_step(JobStep(job, None, tuple(Event(job.id, 2.0, "CheckpointCommitted", f"{name} {n}") for n in range(commits))), 0)
     kept = [item.message for item in store.feed.page(None, 2 * KEPT_COMMIT_EVENTS, None)[0]]
     assert (len(kept), kept[-5:]) == (KEPT_COMMIT_EVENTS + 4, ["long 2", "short 1", "short 0", "", ""])
+
+
+def test_failed_jobs_do_not_push_a_job_at_risk_out_of_the_overview() -> None:
+    failed = [FeedItem(n, 9.0, "UserError", "", "typo", f"job-{n}", JobState.FAILED) for n in range(OVERVIEW_ROWS)]
+    at_risk = FeedItem(99, 1.0, "SavingOverdue", "", "long", "job-long", JobState.RUNNING)
+    assert rank_overview([*failed, at_risk])[0] == at_risk
