@@ -19,7 +19,7 @@ from pathlib import Path
 import psutil
 
 from workers.system.held_folders import HeldFolders
-from workers.system.private_files import make_private
+from workers.system.private_files import claim_folder, make_private
 
 CHECK_INTERVAL_S = 1.0
 TRIM_INTERVAL_S = 60.0
@@ -64,8 +64,14 @@ class SessionFolder:
             with contextlib.suppress(OSError):
                 self.trim_logs()
 
-    def _repair(self) -> None:
+    def _claim(self) -> None:
+        """After a cleaning, another user can take the folder's name, and plant sockets and links there. Raises OSError."""
+        if os.geteuid() == 0:
+            claim_folder(self._private, 0, os.getegid())
         make_private(self._private)
+
+    def _repair(self) -> None:
+        self._claim()
         if self._held.list_removed():
             self._held.hold(self._private)
         for name in ("sockets", "logs/events"):
@@ -86,6 +92,7 @@ class SessionFolder:
 
     def trim_logs(self) -> None:
         """Raises OSError."""
+        self._claim()
         found = {path: path.lstat() for path in (self._session / "logs").rglob("*.*") if not path.is_symlink()}
         newest_first = sorted(found, key=lambda path: -found[path].st_mtime)
         for path in logs_to_remove({path: found[path].st_size for path in newest_first}, set(psutil.pids())):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import socket
@@ -41,6 +42,26 @@ def test_a_log_that_ray_does_not_rotate_starts_over(tmp_path: Path) -> None:
         os.truncate(log, size)
         SessionFolder(tmp_path, tmp_path).trim_logs()
         assert log.stat().st_size == left
+
+
+def test_nothing_is_trimmed_behind_a_name_that_was_taken_after_a_cleaning(tmp_path: Path) -> None:
+    (weights := tmp_path / "logs" / "model.pt").parent.mkdir()
+    weights.touch()
+    os.truncate(weights, MAX_LOG_BYTES + 1)
+    (private := tmp_path / "private").symlink_to(tmp_path)
+    with contextlib.suppress(PermissionError):
+        SessionFolder(private, private).trim_logs()
+    assert weights.stat().st_size
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_root_takes_its_folder_back(tmp_path: Path) -> None:
+    (private := tmp_path / "tmp" / "private").mkdir(parents=True)
+    private.parent.chmod(0o1777)
+    (private / "planted").touch()
+    os.chown(private, 12345, 12345)
+    SessionFolder(private, private / "ray" / "session").tend()
+    assert (private.stat().st_uid, os.listdir(private)) == (0, ["ray"])
 
 
 def test_living_sockets_and_certificates_come_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
