@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.states import JobState
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
-from tests.simulation.group import SimGroup
+from tests.simulation.group import CHECKPOINT_EVERY, SimGroup
 from tests.simulation.scenarios import run as run
 from tests.simulation.scenarios import training, until
 from workers.contract.agent_messages import Lineage
@@ -59,6 +60,20 @@ def test_spares_do_not_replace_a_whole_lineup_that_is_cut_off(run: Run) -> None:
     until(run, lambda: run.job(run.jobs[0]).state is JobState.PENDING)
     run.cluster.down, run.cluster.unplugged = set(), {}
     assert resumed(run, 2) == ("memory", step)
+
+
+@pytest.mark.parametrize(("cut_s", "attempt", "source"), [(20, 1, "memory"), (45, 2, "memory"), (100, 2, "storage")])
+def test_two_of_three_nodes_with_shards_are_cut_off(cut_s: int, attempt: int, source: str) -> None:
+    run = Run(seed=1, nodes=5, cuts_off=True, rules=Rules())
+    run.dice.faults = False
+    group = training(run, "sharded", nodes=3, spare_nodes=2)
+    step, cut_at = group.ranks[0].step, run.clock.now()
+    run.cluster.unplugged = {agent.node_id: cut_at for agent in group.agents[1:]}
+    until(run, lambda: run.clock.now() > cut_at + cut_s)
+    if source == "memory":
+        run.cluster.down, run.cluster.unplugged = set(), {}
+    assert resumed(run, attempt) == (source, step if source == "memory" else CHECKPOINT_EVERY)
+    run.engine.dispose()
 
 
 @pytest.mark.parametrize("launched", [False, True])

@@ -123,6 +123,12 @@ def mark_abandoned(storage_url: str, rollback: Rollback) -> None:
         root.write(f"abandoned-after-{rollback.good_step}-a{rollback.attempt}-g{rollback.generation}", [], make_folder=False)
 
 
+def first_after_rollbacks(storage_url: str) -> tuple[int, int]:
+    """Return the first (attempt, generation) that no mark abandons. Raises OSError."""
+    marks = (_ROLLBACK.fullmatch(file.name) for file in open_folder(storage_url).child(FOLDER).files())
+    return max(((int(mark[2]), int(mark[3]) + 1) for mark in marks if mark), default=(0, 0))
+
+
 def _apply_marks(newest_first: Sequence[CheckpointRef], marks: Sequence[re.Match[str]]) -> list[CheckpointRef]:
     """Flag the abandoned checkpoints in one pass, because a job can forge any number of marks."""
     rollbacks = sorted((int(mark[2]), int(mark[3]), int(mark[1])) for mark in marks)

@@ -169,6 +169,7 @@ class Coordinator:
             self.listing.found,
             self.listing.problem,
             past_generation=self.listing.past_generation,
+            after_rollbacks=self.listing.after_rollbacks,
             refused=self.listing.refused,
             run_ended=self.listing.run_ended,
             tasks=frozenset(self.checkpoints.running),

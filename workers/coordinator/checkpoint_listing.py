@@ -15,7 +15,16 @@ from typing import Any
 from keepstep.reasons import Reason
 from keepstep.snapshot.format import age_key, parse_name
 from keepstep.snapshot.tree import StateError
-from workers.checkpoint.catalog import CheckpointRef, catalog, ever_committed, generation_in_storage, imported, mark_abandoned, sweep
+from workers.checkpoint.catalog import (
+    CheckpointRef,
+    catalog,
+    ever_committed,
+    first_after_rollbacks,
+    generation_in_storage,
+    imported,
+    mark_abandoned,
+    sweep,
+)
 from workers.checkpoint.outcome import FINAL_OUTCOMES, read_outcome, write_outcome
 from workers.checkpoint.owner import Fenced, FolderOwner, claim, require_mounted
 from workers.checkpoint.refusal import explain_refusal
@@ -47,6 +56,7 @@ class Listing:
     found: tuple[CheckpointFound, ...] | None = None
     problem: str | None = None
     past_generation: int = -1
+    after_rollbacks: tuple[int, int] = (0, 0)
     refused: str | None = None
     run_ended: RunEnded | None = None
     _swept_generation: int | None = None  # the base checkpoints before it were removed
@@ -91,6 +101,8 @@ class Listing:
             spec = replace(self.spec, owns_folder=self.group().spec.owns_folder)
             listed = await in_thread(read_catalog, spec, self.group().generation, self.group().protection, limit_s=READ_S)
             run_ended = await in_thread(read_outcome, self.spec.storage_url, self.spec.job_id, limit_s=READ_S)
+            if spec.inherits is not None:
+                self.after_rollbacks = await in_thread(first_after_rollbacks, spec.storage_url, limit_s=READ_S)
             found, past = listed
         except Fenced as error:
             refused = str(error)

@@ -38,4 +38,4 @@ def _oldest_valid(group: Group, seen: Observation) -> GenerationId:
     own = [found for found in seen.catalog or () if f"/{group.spec.job_id}/" in found.url]  # not those that the job started from
     stored = [(found.attempt, found.generation + 1 if found.abandoned else found.generation) for found in own]
     after_rollbacks = [(rollback.attempt, rollback.generation + 1) for rollback in group.protection.rollbacks]
-    return max([group.spec.inherits or (0, 0), *stored, *after_rollbacks])
+    return max([group.spec.inherits or (0, 0), seen.after_rollbacks, *stored, *after_rollbacks])

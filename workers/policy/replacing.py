@@ -28,12 +28,15 @@ from workers.policy.failing import fail, lose_for, node_names, node_verdict, not
 from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, Recovery, Stage, Turn
 from workers.policy.incidents import amend, new_incident, put
 from workers.policy.lineup import Lineup, best_lineup, shun, sizes
+from workers.policy.locating import without_storage
 from workers.policy.lost_nodes import losses
 from workers.policy.vacating import at_rung, lacks_snapshot_memory, refuse_early, started_small, too_few_nodes
 from workers.policy.verdict import Verdict
 
 PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
 MONITOR_S = 30.0  # for a node's monitor to find the fault that ranks have hit
+CUT_OFF_S = 60.0  # for nodes with irreplaceable state to respond again; Ray usually gives up on them sooner
+FEW_STEPS = 2  # no job waits for these
 BY_THE_CODE = (FailureClass.USER, FailureClass.INTERNAL)
 BY_THE_SCRIPT = (*BY_THE_CODE, FailureClass.OUT_OF_MEMORY)
 
@@ -93,6 +96,8 @@ def replace_nodes(group: Group, seen: Observation, now: float) -> Turn:
         return lose_group(group, now, Reason.NODE_LOST, f"these nodes did not confirm the end of their ranks: {node_names(group, running)}")
     if running:
         return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
+    if _needs_lost_nodes(group, seen):
+        return _await_lost_nodes(group, seen, now)
     if changed := next((a.status.problem for a in seen.others if a.status and a.status.input_changed), None):
         evidence = f"the replacement node cannot prepare the job: {changed}"
         return not_ready(group, seen, now, Verdict(FailureClass.USER, Cause.CANNOT_PREPARE, None, evidence, "cannot_prepare", now))
@@ -107,6 +112,28 @@ def replace_nodes(group: Group, seen: Observation, now: float) -> Turn:
         text = f"no replacement was free within timeouts.replace_s = {limit_s:g} s, so the job frees its other nodes"
         return lose_group(group, now, Reason.NODE_LOST, text)
     return Decision(group, (), "WaitingForReplacement", now + REPEAT_S)
+
+
+def _needs_lost_nodes(group: Group, seen: Observation) -> bool:
+    """Return whether the network may have cut off several nodes, without which the job would go back to a checkpoint."""
+    roster = group.roster
+    if len(roster.lost) < 2 or roster.lost <= roster.draining or roster.untried or not group.may_hold_state:
+        return False
+    others = tuple(agent for agent in seen.agents if agent.index not in roster.lost)
+    statuses = [agent.status for agent in others if agent.status]
+    newest = max((held.step for status in statuses for held in status.holdings), default=0)
+    unsaved = newest - (group.checkpoint_step or group.spec.committed_step)
+    is_cut = any(status.broken_links for status in statuses)
+    return is_cut and unsaved > FEW_STEPS and without_storage(group, replace(seen, agents=others)) is None
+
+
+def _await_lost_nodes(group: Group, seen: Observation, now: float) -> Decision:
+    """Wait for nodes that are still in the cluster. The others return with a new id, and only a new attempt finds their snapshots."""
+    lost = [agent for agent in seen.agents if agent.index in group.roster.lost]
+    if not all(agent.node_lost for agent in lost) and now - group.since < min(CUT_OFF_S, group.spec.timeouts.replace_s):
+        return Decision(group, (), "WaitingForNetwork", now + REPEAT_S)
+    text = f"the newest state is incomplete without these nodes, so a new attempt waits for them: {node_names(group, lost)}"
+    return lose_group(group, now, Reason.NODE_LOST, text)
 
 
 def _has_stopped(group: Group, status: AgentStatus | None) -> bool:

@@ -38,8 +38,9 @@ class Returning:
         for job in (job for job in queue if job.id in self._kept):
             site = self._kept[job.id]
             away = [name for name in site.nodes if not self._ready[name] or not self._world.in_check.isdisjoint(self._ready[name])]
-            if away and self._is_awaited(site):
-                text = f"waiting up to {REJOIN_S:g} s for these nodes, because they have its newest snapshots: {_list_names(away)}"
+            limit_s = self._choose_wait(job, site)
+            if away and self._is_awaited(site, limit_s):
+                text = f"waiting up to {limit_s:.0f} s for these nodes, because they have its newest snapshots: {_list_names(away)}"
                 answers[job.id] = Waiting(Reason.WAITING_FOR_NODES, text)
         return answers
 
@@ -77,10 +78,18 @@ class Returning:
         remark = f"; the snapshots of a waiting job take some of the shared memory of {_list_names(shared)}"
         return Placement(nodes, remark if shared else "")
 
-    def _is_awaited(self, site: SnapshotSite) -> bool:
+    def _choose_wait(self, job: Job, site: SnapshotSite) -> float:
+        """A single lost node has probably died, so it gets no more seconds than its unsaved steps would take again."""
+        attempt = self._world.attempts[job.id]
+        if len(site.nodes) > 1 or (attempt.number, attempt.reason) != (site.attempt, Reason.NODE_LOST):
+            return REJOIN_S
+        repeat_s = job.pace.seconds_for(max(1, (job.best_step or 0) - (job.stored_step or 0)))
+        return REJOIN_S if repeat_s is None else min(REJOIN_S, repeat_s)
+
+    def _is_awaited(self, site: SnapshotSite, limit_s: float = REJOIN_S) -> bool:
         if site.waits_since is None:
             return False
-        return self._ready_count > site.ready_nodes or abs(self._now - site.waits_since) < REJOIN_S  # another server's clock may be ahead
+        return self._ready_count > site.ready_nodes or abs(self._now - site.waits_since) < limit_s  # another server's clock may be ahead
 
     def _find_ids(self, names: Iterable[str]) -> set[str]:
         return {node_id for name, count in Counter(names).items() for node_id in self._ready[name][:count]}

@@ -12,6 +12,7 @@ from orchestrator.core.actions import JobStep, RemoveGroup
 from orchestrator.core.claims import SnapshotSite, Turn
 from orchestrator.core.kept_snapshots import KEEP_S, tend_snapshots
 from orchestrator.core.model import Job, Node, World
+from orchestrator.core.pace import Pace, Progress
 from orchestrator.core.plan import plan
 from orchestrator.core.scheduling.returning import REJOIN_S
 from orchestrator.core.states import AttemptState, Desired, JobState
@@ -86,3 +87,11 @@ def test_the_queue_does_not_take_nodes_that_have_rejoined() -> None:
     awaiting = World((owner(KEPT), OTHER), {ID: LOST}, {}, rejoined("c"))
     missing = World((owner(SITE, JobState.RUNNING), OTHER), {ID: attempt()}, {(ID, 1): absent(Missing.RAY)}, rejoined("cd"))
     assert [plan(world, NOW, ROOTS).steps[-1].job.state for world in (awaiting, missing)] == [JobState.PENDING] * 2
+
+
+@pytest.mark.parametrize(("reason", "saved", "waits"), [("NodeLost", 35, False), ("NodeLost", 20, True), ("GroupLost", 35, True)])
+def test_an_only_node_is_awaited_as_long_as_its_unsaved_steps_took(reason: str, saved: int, waits: bool) -> None:
+    site, progress = replace(KEPT, nodes=("d",), waits_since=NOW - 10), Progress(steps=40, stepping_s=40)
+    given = replace(owner(site, checkpoint_step=saved, pace=Pace(progress, progress)), spec=spec())
+    (step,) = plan(World((given,), {ID: replace(LOST, reason=reason)}, {}, rejoined("abc")), NOW, ROOTS).steps
+    assert step.job.state is (JobState.PENDING if waits else JobState.STARTING)

@@ -11,10 +11,11 @@ import pytest
 
 from keepstep.reasons import Reason
 from tests.workers.make import GENERATION, NOW, group, spec
-from workers.checkpoint.catalog import CheckpointRef
+from workers.checkpoint.catalog import CheckpointRef, mark_abandoned
 from workers.checkpoint.owner import Fenced
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
 from workers.contract.messages import CheckpointRecord, Origin, Outcome, RunEnded
+from workers.contract.protection import Rollback
 from workers.coordinator import checkpoint_listing as listings
 from workers.coordinator.checkpoint_listing import Listing, read_catalog
 from workers.policy.accounting import timesheet
@@ -49,6 +50,15 @@ def test_a_stale_listing_is_dropped(monkeypatch: pytest.MonkeyPatch, meanwhile: 
     assert listing.found == (FOUND if kept and not refused else None)
     assert listing.past_generation == (7 if kept and not refused else -1)
     assert (listing.refused is not None) is (kept and refused)
+
+
+def test_an_heir_learns_of_a_rollback_that_abandoned_no_checkpoint(tmp_path: Path) -> None:
+    (tmp_path / "checkpoints").mkdir()
+    for generation in (9, 10):
+        mark_abandoned(str(tmp_path), Rollback("replicas_differ", 1, generation, 20, 40))
+    listing = Listing(spec(storage_url=str(tmp_path), attempt=2, inherits=(1, 10)), lambda: ASKED)
+    asyncio.run(listing.read(NOW))
+    assert (listing.found, listing.after_rollbacks) == ((), (1, 11))
 
 
 def test_the_listing_is_forgotten_once_ranks_run(tmp_path: Path) -> None:

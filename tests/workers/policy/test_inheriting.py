@@ -37,6 +37,8 @@ DROPS = {
     "storage knows a later generation": (inherited(LAST, LAST, catalog=stored_by("job-x")), (DropSnapshots((1, 3), None),)),
     "but of another job": (inherited(LAST, LAST, catalog=stored_by("job-y")), ()),
     "storage knows a rollback": (inherited(LAST, LAST, catalog=stored_by("job-x", 3, True)), (DropSnapshots((1, 3), None),)),
+    "only its mark shows it": (inherited(LAST, LAST, after_rollbacks=(1, 4)), (DropSnapshots((1, 3), None),)),
+    "the mark is older": (inherited(LAST, LAST, after_rollbacks=(1, 3)), ()),
     "nothing is inherited": (inherited(Lineage((3, 4)), Lineage((3, 6))), ()),
 }
 

@@ -194,7 +194,19 @@ def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_pat
         assert await job.lose(0, 3) == (Source.NONE, 0)
         assert "Two nodes of one parity group were lost" in job.events(EventReason.STATE_UNUSABLE)
 
-    run(tmp_path, monkeypatch, FULLY_SHARD, 4, story)
+    run(tmp_path, monkeypatch, FULLY_SHARD, 4, story, network_s=3600.0)  # no link breaks, as in the built-in cluster
+
+
+@pytest.mark.exhaustive
+def test_two_nodes_behind_broken_links_are_left_to_the_next_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(job: Job) -> None:
+        await job.train()
+        coordinator = job.group.coordinator
+        await job.group.lose_nodes(*coordinator.group.spec.nodes[1:])
+        await job.group.until(lambda: coordinator.group.stage is Stage.ENDED, WAIT_S)
+        assert "a new attempt waits for them" in coordinator.group.message
+
+    run(tmp_path, monkeypatch, PLAIN, 3, story)
 
 
 @pytest.mark.exhaustive
