@@ -85,7 +85,7 @@ def train_undisturbed(steps: int) -> list[str]:
         folder = Path(name)
         (folder / "newest").write_text("0")
         (folder / f"last-{steps}").touch()
-        command = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={RANKS}", str(SCRIPT)]
+        command = [sys.executable, "-P", "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={RANKS}", str(SCRIPT)]
         variables = os.environ | PEER_VARIABLES | {"BENCH_PAUSE_S": "0", "BENCH_STORAGE": name, "TMPDIR": name}
         subprocess.run([*command, "torchrun", name], env=variables, check=True)
         return read_digests(folder)

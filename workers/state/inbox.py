@@ -17,7 +17,7 @@ from keepstep.protocol.node_files import NodeFiles, read_rank_file
 from keepstep.snapshot.neighbor import MAX_BYTES
 from keepstep.snapshot.slots import PACKED_HEADER, SLOTS, Header, parse_header
 from workers.system.descriptors import closing
-from workers.system.private_files import remove_own
+from workers.system.private_files import is_own_folder, remove_own
 
 
 class Inbox:
@@ -45,7 +45,7 @@ class Inbox:
             data = await reader.readexactly(header.own_bytes)
             self._received[header.rank].append((header, data))
             self._arrived_at[header.rank] = time.monotonic()
-            if self._shm is not None:
+            if self._shm is not None and is_own_folder(self._shm.parent):  # after a cleaning, another user may hold its name
                 _write_backup(self._shm, header, data)
 
 
