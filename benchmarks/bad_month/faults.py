@@ -28,9 +28,11 @@ def order(kind: str, system: System, victim: Step) -> None:
 
 
 def corrupt(kind: str, system: System, victim: Step) -> None:
-    """Wait for the checkpoints that should show it, so that the rollback counts for this fault."""
+    """Wait until it should have shown, so that the rollback counts for this fault."""
+    progress = system.progress
+    repeated, last = progress.count_repeated(), progress.best_step() + 3 * CHECKPOINT_EVERY
     order(kind, system, victim)
-    system.progress.await_new_steps(2 * CHECKPOINT_EVERY, BAD_NODE_S)
+    wait_until(lambda: progress.count_repeated() > repeated or progress.best_step() > last, BAD_NODE_S)
 
 
 def spoil_node(kind: str, system: System, victim: Step) -> None:
@@ -109,7 +111,7 @@ FAULTS: dict[str, Callable[[System, Step], None]] = {
     "frozen_rank": partial(signal_rank, "STOP"),
     "death_at_start": lambda system, _: (system.progress.folder / "dies-at-start").touch(),
     **{kind: partial(order, kind) for kind in ("gpu_error", "failed_read", "out_of_memory")},
-    **{kind: partial(corrupt, kind) for kind in ("nan", "flipped_bit")},
+    **{kind: partial(corrupt, kind) for kind in ("nan", "flipped_bit", "loss_spike")},
     **{kind: partial(spoil_node, kind) for kind in ("slow_node", "failing_node")},
     "power_loss": cut_power,
     "link_down": lambda system, victim: cut_links(system, (victim.host,), LINK_DOWN_S),
