@@ -14,8 +14,9 @@ from benchmarks.bad_month.schedule import RANKS
 from benchmarks.bad_month.systems import CHECKPOINT_EVERY, FOLDER, HEAD, HOSTS, STORAGE, WORKERS, System
 
 LINK_DOWN_S, SWITCH_DOWN_S, STORAGE_AWAY_S, FULL_MEMORY_S, BAD_NODE_S = 15.0, 45.0, 60.0, 15.0, 180.0
+NOTICED_S = 70.0  # ranks may outlive their head by a minute, and their end must count for this fault
 # A FUSE mount without its server answers each call with an error, like a network file system that has lost its own.
-BROKEN_MOUNT = "-i -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0,allow_other broken 3<>/dev/fuse"
+BROKEN_MOUNT = "-i -t fuse -o fd=0,rootmode=40000,user_id=0,group_id=0,allow_other broken"
 
 
 def signal_rank(signal: str, system: System, victim: Step) -> None:
@@ -53,6 +54,16 @@ def cut_links(system: System, hosts: tuple[int, ...], seconds: float) -> None:
     time.sleep(seconds)
     for host in hosts:
         system.hosts.mend(host)
+
+
+def kill_head(system: System, victim: Step) -> None:
+    system.kill_units(HEAD, system.head_unit)
+    time.sleep(NOTICED_S)
+
+
+def kill_control(system: System, victim: Step) -> None:
+    system.kill_control()
+    time.sleep(NOTICED_S)
 
 
 def kill_services(system: System, victim: Step) -> None:
@@ -102,7 +113,8 @@ def _run_everywhere(system: System, script: str) -> None:
             with suppress(OSError):
                 namespaces.setdefault(os.readlink(f"/proc/{process.pid}/ns/mnt"), process.pid)
     for pid in namespaces.values():
-        subprocess.run(["nsenter", "--mount", "--pid", f"--target={pid}", "sh", "-c", script], check=False)
+        with open("/dev/fuse", "r+b", buffering=0) as fuse:  # for BROKEN_MOUNT, because some services have no devices
+            subprocess.run(["nsenter", "--mount", "--pid", f"--target={pid}", "sh", "-c", script], stdin=fuse, check=False)
 
 
 FAULTS: dict[str, Callable[[System, Step], None]] = {
@@ -117,8 +129,8 @@ FAULTS: dict[str, Callable[[System, Step], None]] = {
     "link_down": lambda system, victim: cut_links(system, (victim.host,), LINK_DOWN_S),
     "switch_down": lambda system, _: cut_links(system, HOSTS, SWITCH_DOWN_S),
     "killed_agent": lambda system, victim: system.kill_agent(victim.host),
-    "killed_head": lambda system, _: system.kill_units(HEAD, system.head_unit),
-    "killed_control": lambda system, _: system.kill_control(),
+    "killed_head": kill_head,
+    "killed_control": kill_control,
     "killed_services": kill_services,
     "cleaned_shm": partial(clean, "/dev/shm"),
     "cleaned_tmp": partial(clean, "/tmp"),
