@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from keepstep.protocol.verification import Verification
 from keepstep.reasons import RECURRING, WARNINGS, Affects, EventReason
 from orchestrator.core.model import Event, Job
+from orchestrator.core.states import JobState
 from workers.contract.messages import FollowUp, Incident
+from workers.policy.causes import Cause
+from workers.policy.rollback import is_past
 
 MAX_PER_REASON = 10
+CURED_BY: dict[str, tuple[Cause, ...]] = {  # the rollbacks that answer a warning
+    EventReason.DIVERGED: (Cause.NON_FINITE, Cause.LOSS_RISE),
+    EventReason.REPLICAS_DIFFER: (Cause.REPLICAS_DIFFER,),
+}
 
 
 def distinct(warnings: Iterable[Event]) -> list[Event]:
@@ -26,13 +33,23 @@ def distinct(warnings: Iterable[Event]) -> list[Event]:
 
 
 def of_job(job: Job, warnings: Sequence[Event]) -> list[Event]:
-    """Return what a job shows: the first warnings of each reason, but the newest of those that recur. Overdue saving says if it is over."""
+    """Return what a job shows: the first warnings of each reason, but the newest of those that recur. These say if they are over."""
     first = distinct(warning for warning in warnings if warning.reason not in RECURRING)
     newest = distinct(warning for warning in reversed(warnings) if warning.reason in RECURRING)[::-1]
-    return first + [replace(each, message=f"This is over: {each.message}") if _is_over(each, job) else each for each in newest]
+    return first + [replace(each, message=f"This is over: {each.message}") if _is_over(each, job, warnings) else each for each in newest]
 
 
-def _is_over(warning: Event, job: Job) -> bool:
+def _is_cured(reason: str, job: Job, warnings: Sequence[Event]) -> bool:
+    """Return whether each warning of this reason had its own rollback, and the job has come past all of them."""
+    rollbacks = (each for each in job.protection.rollbacks if each.is_done and each.cause in CURED_BY[reason])
+    passed = (each for each in rollbacks if job.state is JobState.SUCCEEDED or is_past(each, job.best_step or 0))
+    alarms = Counter((each.attempt, each.generation) for each in warnings if each.reason == reason)
+    return alarms <= Counter((each.attempt, each.generation) for each in passed)
+
+
+def _is_over(warning: Event, job: Job, warnings: Sequence[Event]) -> bool:
+    if warning.reason in CURED_BY:
+        return _is_cured(warning.reason, job, warnings)
     since = job.backlog.overdue_since
     return warning.reason == EventReason.SAVING_OVERDUE and (since is None or warning.at < since)
 

@@ -25,7 +25,12 @@ NEAR_STEPS = 100  # GPUs round differently each time, so a fault of the script m
 def has_tried(group: Group, cause: Cause, bad_step: int) -> bool:
     """Return whether ``cause`` has had its rollback. A job earns another once it has gained more steps than the last one has cost."""
     tries = (each for each in group.protection.rollbacks if each.cause == cause)
-    return any(bad_step <= each.bad_step + max(NEAR_STEPS, each.bad_step - each.good_step) for each in tries)
+    return any(not is_past(each, bad_step) for each in tries)
+
+
+def is_past(rollback: Rollback, step: int) -> bool:
+    """Return whether a fault at ``step`` would be a new one."""
+    return step > rollback.bad_step + max(NEAR_STEPS, rollback.bad_step - rollback.good_step)
 
 
 def roll_back(group: Group, now: float, verdict: Verdict, good_step: int, bad_step: int) -> Decision:

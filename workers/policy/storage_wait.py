@@ -16,7 +16,7 @@ from workers.policy.ending import lose_group
 from workers.policy.failing import not_ready, unready
 from workers.policy.final_checkpoint import nodes_without_storage
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Recovery, Stage, Turn, all_stopped, gone_agents, storage_problem
-from workers.policy.incidents import new_incident, put
+from workers.policy.incidents import amend, new_incident, put
 from workers.policy.locating import without_storage
 from workers.policy.verdict import Verdict
 
@@ -60,6 +60,8 @@ def await_storage(group: Group, seen: Observation, now: float) -> Turn | None:
     if group.stage is Stage.LAUNCHING:  # some nodes may have started their ranks
         return group.go(Stage.STOPPING, now)
     if wait is None:
+        if group.recovery is not None and not group.recovery.incident.hint:
+            group = amend(group, hint="the restart had to wait for the storage")
         return group.waiting_for_storage(now, problem)
     is_stopped = all_stopped(seen) and all(a.status and a.status.fenced >= group.generation for a in seen.agents)
     if is_stopped and now - wait.since > FREE_NODES_S and (freed := _free_nodes(group, seen, now, problem)):

@@ -146,3 +146,9 @@ def test_an_interrupted_checkpoint_is_made_up_for(every_steps: int, facts: dict[
     restarted = replace(TRAINS, spec=spec(every_steps=every_steps), **{"restore": MEMORY_40} | facts)
     actions = decide_group(restarted, ranks_seen(rank(0), rank(1)), NOW).actions
     assert any(isinstance(action, RequestCheckpoint) for action in actions) is asks
+
+
+def test_the_incident_of_a_kill_explains_its_long_recovery() -> None:
+    killed = decide_group(TRAINS, look(status(0, rank(0)), status(1, KILLED)), NOW).group
+    (incident,) = decide_group(killed, stopped(AWAY), NOW).group.incidents
+    assert "wait for the storage" in incident.message

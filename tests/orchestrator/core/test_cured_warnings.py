@@ -1,0 +1,28 @@
+"""A job's owner sees whether a rollback has helped."""
+
+from __future__ import annotations
+
+import pytest
+
+from orchestrator.core.job_warnings import of_job
+from orchestrator.core.model import Event
+from orchestrator.core.states import JobState
+from tests.orchestrator.make import job
+from workers.contract.protection import ProtectionState, Rollback
+
+
+@pytest.mark.parametrize(
+    ("cause", "step", "generations", "is_over"),
+    [
+        pytest.param("non_finite", 300, [2], True, id="well past it"),
+        pytest.param("non_finite", 140, [2], False, id="it may still return"),
+        pytest.param("loss_rise", 300, [2, 3], False, id="it has returned"),
+        pytest.param("non_finite", 300, [2, 2], False, id="an earlier rise had no rollback"),
+        pytest.param("replicas_differ", 300, [2], False, id="a rollback for another cause"),
+    ],
+)
+def test_diverged_is_over(cause: str, step: int, generations: list[int], is_over: bool) -> None:
+    protection = ProtectionState(rollbacks=(Rollback(cause, 1, 2, good_step=100, bad_step=130, is_done=True),))
+    running = job(JobState.RUNNING, best_step=step, protection=protection)
+    warnings = [Event(running.id, 0.0, "Diverged", "NaN", attempt=1, generation=each) for each in generations]
+    assert of_job(running, warnings)[-1].message.startswith("This is over") is is_over
