@@ -82,6 +82,7 @@ def test_only_the_first_preemption_repeats_a_step(tmp_path: Path, monkeypatch: p
 
 def test_the_state_before_a_resume_that_differs_outlives_its_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     spec = led_spec(tmp_path, env={"FORGETS": "1"}, keep_last=2, every_steps=7)
+    monkeypatch.setattr("workers.policy.checkpoint_retention.OLDER", (0, 0, 0))  # or it might stay as one of these
 
     async def run() -> None:
         async with coordinated(spec, monkeypatch, SCRIPT) as group:
