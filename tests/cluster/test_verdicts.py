@@ -155,7 +155,7 @@ def test_a_program_that_fails_on_nan_goes_back_to_the_state_before(server: Serve
     job = server.submit({"train.py": POISONED}, checkpoint={"every_steps": 10}, success={"steps": 40}, **spec)
     assert job.wait()["state"] == "SUCCEEDED"
     (incident,) = job.items("incidents")
-    assert (incident["cause"], incident["class"], incident["action"]) == ("non_finite", "user_error", "restart_in_place")
+    assert (incident["cause"], incident["class"], incident["action"]) == ("non_finite", "unknown", "restart_in_place")
     assert incident["restored_from"] == "storage"
     assert incident["resumed_step"] in (10, 20)  # a busy machine leaves the second checkpoint out
     assert incident["lost_steps"] == 32 - incident["resumed_step"]

@@ -54,6 +54,8 @@ class SimGroup:
         self.repeats_as = Verification.DIFFERS if dice.faults and self.rate > 3 else Verification.EXACT
         self.ranks_outlive_node = False
         self.flaws: dict[str | int, str] = {}  # "slow" or "crash", by node id or by rank
+        self.broken_step: int | None = None  # the code after its ``run.step`` raises
+        self.data_away_until = 0.0
         self.reports_nan = True  # False: only its checkpoints show it
         self.pause = (-1, 0)  # generation, step
         self.holds: Callable[[NodePlace], bool] = lambda place: True  # whether the database has this node for the attempt
@@ -144,6 +146,8 @@ class SimGroup:
         after = min(self.total, before + max(1, int(seconds * self.rate)))
         stop_at = self.group.spec.stop_at or math.inf
         after = int(min(after, max(before + 1, stop_at)))
+        if self.broken_step is not None and before < self.broken_step:
+            after = min(after, self.broken_step)
         self._follow_nan(before, after)
         for rank in ranks:
             rank.reach(after, now)
@@ -164,7 +168,9 @@ class SimGroup:
                 agent.publish_digest(agent.pinned)
             if after >= self.total:
                 agent.publish_digest(after)
-        if after >= self.total:
+        if after == self.broken_step:
+            ranks[0].end(now, exit_code=1, error=BUG)
+        elif after >= self.total:
             for rank in ranks:
                 rank.end(now, exit_code=0)
         elif after >= stop_at or (self.pause[0] in generations and after >= self.pause[1]):
@@ -180,6 +186,9 @@ class SimGroup:
         for rank, flaw in flaws:
             waits_s = 0.0 if flaw == "slow" else step_s - 0.5
             rank.step_s, rank.recent_times = step_s, StepTimes(100, 100 * step_s, 0.0, 100 * waits_s) if self.flaws else None
+            if now < self.data_away_until:
+                rank.end(now, exit_code=1, error=BUG)
+                return True
             if flaw == "crash" and rank.step >= rank.await_step + CRASH_AFTER:
                 rank.end(now, signal=11)
                 return True
@@ -231,6 +240,7 @@ class SimGroup:
                 self._check_outage()
                 if any(incident.recovered_at and not incident.verification for incident in self.group.incidents):
                     self.violations.append(f"every recovery gets a verdict: {self.key}")
+            self._check_skipped_error()
             self.tasks.committing = committing(self.group)
             self.watch(self, False)
             if not self.coordinator:
@@ -387,6 +397,11 @@ class SimGroup:
             "a job never grows beyond its spec": len(spec.nodes) <= resources.nodes,
         }
         self.violations += [f"{rule}: node {agent.index} of {self.key}, {launch}" for rule, holds in rules.items() if not holds]
+
+    def _check_skipped_error(self) -> None:
+        is_past = self.broken_step is not None and (self.group.best_step or 0) > self.broken_step
+        if is_past and not any(event.reason == "WorkSkipped" for event in self.group.events):
+            self.violations.append(f"no error is skipped in silence: {self.key}")
 
     def _check_outage(self) -> None:
         end = self.group.end

@@ -54,3 +54,25 @@ def test_a_new_budget_reaches_each_coordinator(run: Run) -> None:
     group.rank_fails("kill", run.clock.now())
     until(run, lambda: run.job(job_id).turn.retry_at)
     assert run.service.change(job_id, {"restart.max_infrastructure": 5}).turn.retry_at is None
+
+
+@pytest.mark.parametrize("has_older_state", [True, False])
+def test_a_broken_evaluation_ends_the_job_or_warns(run: Run, has_older_state: bool) -> None:
+    group = training(run, nodes=2)
+    group.rank_fails("kill", run.clock.now())
+    trains_again(run, group)
+    group.broken_step = step = group.ranks[0].step + 10
+    if not has_older_state:
+        group.watch = lambda group, acted: group.agents[0].older.clear()
+    until(run, lambda: group.group.outcome or group.group.best_step > step)
+    assert group.group.reason == ("UserError" if has_older_state else "")
+
+
+def test_a_long_job_outlasts_a_minute_without_its_data(run: Run) -> None:
+    group = training(run)
+    group.shell.group = replace(group.group, started_at=run.clock.now() - 86_400)
+    group.data_away_until = run.clock.now() + 60
+    until(run, lambda: "waits 180 s" in run.job(run.jobs[0]).message)
+    until(run, lambda: run.clock.now() > group.data_away_until + 90)
+    group.agent_dies(run.clock.now(), back_in=5)
+    trains_again(run, group)

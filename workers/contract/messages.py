@@ -176,6 +176,8 @@ class Failure:
     signature: str
     step: int | None
     is_drill: bool = False
+    is_excused: bool = False  # a kill or a likely outage, which says nothing about the script
+    rerun_step: int | None = None  # the script failed after this step, and no restart has come past it yet
 
 
 @dataclass(frozen=True)

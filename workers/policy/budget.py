@@ -19,6 +19,7 @@ from workers.contract.messages import Failure, FailureClass, Outcome
 from workers.contract.protection import StartKind
 from workers.policy.causes import Cause
 from workers.policy.group import Group
+from workers.policy.second_try import choose_pause
 from workers.policy.verdict import Verdict, secondary
 
 OUT_OF_MEMORY_BUDGET = 3
@@ -91,11 +92,10 @@ def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, Stop | No
     if verdict.cause in FINAL_REASONS:
         return group, Stop(FINAL_REASONS[verdict.cause], "")
     restart = group.spec.restart
-    signature = _shorten_signature(verdict.signature)
-    failure = Failure(now, verdict.kind, verdict.cause.value, signature, group.reached_step, is_drill=verdict.drill is not None)
+    failure, pause_s = _assess_failure(group, now, verdict)
     failures = trim_failures((*(f for f in group.failures if now - f.at <= restart.window_s), failure), restart)
     repeats = _count_same(failures) if group.reports_steps else _count_quick(failures, verdict)
-    charged = replace(group, failures=failures, not_before=now + back_off(repeats))
+    charged = replace(group, failures=failures, not_before=now + max(pause_s, back_off(repeats)))
     if verdict.kind == FailureClass.USER and restart.max_user_errors == "auto":
         return charged, _judge_user_error(group, verdict)
     if verdict.kind in (FailureClass.USER, FailureClass.OUT_OF_MEMORY):
@@ -104,6 +104,19 @@ def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, Stop | No
         return charged, crashing
     stop = _check_budget(charged, verdict)
     return charged, stop._replace(outcome=Outcome.LOST) if stop else None
+
+
+def _assess_failure(group: Group, now: float, verdict: Verdict) -> tuple[Failure, int]:
+    """Return its record, and the seconds that a second try should wait."""
+    failure = Failure(now, verdict.kind, verdict.cause.value, shorten_signature(verdict.signature), group.reached_step)
+    failure = replace(failure, is_drill=verdict.drill is not None, is_excused=verdict.from_outside or _may_be_outage(group, verdict))
+    blamed = group.report_of(verdict.rank)
+    is_error = verdict.kind == FailureClass.USER and verdict.cause in ERRORS
+    lacks_room = verdict.kind in (FailureClass.OUT_OF_MEMORY, FailureClass.DISK_FULL) and not verdict.drill
+    if not (is_error or lacks_room) or blamed is None or blamed.serves:
+        return failure, 0
+    step = blamed.step or (group.reached_step if blamed.has_stepped_down else None)  # other ranks may be ahead
+    return replace(failure, rerun_step=step), choose_pause(group, blamed, now) if is_error else 0
 
 
 def count_spent(failures: Sequence[Failure], payer: FailureClass, limits: Limits, step: int | None) -> int:
@@ -143,14 +156,14 @@ def _judge_user_error(group: Group, verdict: Verdict) -> Stop | None:
         return Stop(reason, f"a third try got no further; `keepstep incidents {group.spec.job_id}` has the first error")
     if here and not _is_other_exception(verdict, here[0]):
         return Stop(reason, "a second try got no further")
-    if {step - 2, step - 1} <= {f.step for f in errors}:  # each restart skips an error that follows ``run.step``
+    if {step - 2, step - 1} <= {f.step for f in errors}:  # no start lives long enough to leave an older state to go back to
         return Stop(reason, "the script fails after each step")
     return None if _would_resume(group) else Stop(reason, "")
 
 
 def _is_other_exception(verdict: Verdict, earlier: Failure) -> bool:
     """Exit codes do not tell errors apart."""
-    return verdict.cause == earlier.cause == Cause.EXCEPTION and _shorten_signature(verdict.signature) != earlier.signature
+    return verdict.cause == earlier.cause == Cause.EXCEPTION and shorten_signature(verdict.signature) != earlier.signature
 
 
 def _would_resume(group: Group) -> bool:
@@ -179,9 +192,9 @@ def _knows_progress(group: Group, verdict: Verdict) -> bool:
 
 def _blame_script(group: Group, verdict: Verdict) -> Stop | None:
     """End a job whose crash or hang has outlasted an attempt. The server gives the next attempt other nodes if it can."""
-    if verdict.cause not in CRASHES or verdict.from_outside or _may_be_outage(group, verdict):
+    if verdict.cause not in CRASHES or group.failures[-1].is_excused:
         return None
-    failures = tuple(f for f in group.failures if not f.is_drill)
+    failures = tuple(f for f in group.failures if not (f.is_drill or f.is_excused))
     same = _count_same(failures)
     if _knows_progress(group, verdict) and same > TABLE[verdict.kind].same:
         return Stop(Reason.NO_PROGRESS, f"the same failure occurred {same} times in a row without a new step, also in a new attempt")
@@ -202,7 +215,7 @@ def back_off(same: int) -> float:
     return 0.0 if same < 2 else min(BACK_OFF_S * 2.0 ** min(same - 2, 20), BACK_OFF_LONGEST_S)
 
 
-def _shorten_signature(signature: str) -> str:
+def shorten_signature(signature: str) -> str:
     if len(signature) <= LONGEST_SIGNATURE:
         return signature
     return hashlib.sha256(signature.encode(errors="backslashreplace")).hexdigest()

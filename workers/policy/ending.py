@@ -12,9 +12,8 @@ from dataclasses import replace
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.protocol.report import RankPhase
 from keepstep.reasons import EventReason, Reason
-from workers.contract.messages import FailureClass, FollowUp, Outcome, RankReport
+from workers.contract.messages import FollowUp, Outcome, RankReport
 from workers.policy.actions import StopRanks, TerminateRanks
-from workers.policy.budget import ERRORS
 from workers.policy.final_checkpoint import AFTER_WAITING, FINAL_SAVE_S, save_last
 from workers.policy.group import (
     AGENT_RETURN_S,
@@ -29,6 +28,7 @@ from workers.policy.group import (
     storage_problem,
 )
 from workers.policy.incidents import put
+from workers.policy.second_try import settle_errors
 
 ON_REQUEST = "ended on request"
 NO_TRAINER = (
@@ -39,6 +39,7 @@ STOP_LIMIT_S = 120.0  # after this, removing the group must end the ranks
 
 
 def finish(group: Group, seen: Observation, now: float) -> Decision:
+    group = settle_errors(group, now, has_finished=True)
     last = save_last(group, seen, now)
     if isinstance(last, tuple):
         return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
@@ -58,8 +59,8 @@ def finish(group: Group, seen: Observation, now: float) -> Decision:
         group = group.say(now, EventReason.FINISHED_WITHOUT_PROGRESS, text)
     only = group.spec.role_of(0) or "rank"
     message = f"the {only} exited with code 0" if group.spec.world_size == 1 else f"all {group.spec.world_size} ranks exited with code 0"
-    group, errors = _recall_errors(_warn_of_final_nan(group, now), now)
-    return close_group(group, now, Outcome.SUCCEEDED, Reason.COMPLETED, message + _no_step_remark(group) + errors)
+    group = _warn_of_final_nan(group, now)
+    return close_group(group, now, Outcome.SUCCEEDED, Reason.COMPLETED, message + _no_step_remark(group))
 
 
 def _warn_of_final_nan(group: Group, now: float) -> Group:
@@ -73,20 +74,6 @@ def _warn_of_final_nan(group: Group, now: float) -> Group:
         "The weights may be ruined, so check the result. Set restart.stop_on_nan to make such a job fail"
     )
     return group.say(now, EventReason.DIVERGED, text, rank.rank)
-
-
-def _recall_errors(group: Group, now: float) -> tuple[Group, str]:
-    """Return a remark about the errors that a successful script had. Warn if it made no step after the last one."""
-    steps = [f.step for f in group.failures if f.kind == FailureClass.USER and f.cause in ERRORS and f.step]
-    if not steps:
-        return group, ""
-    text = (
-        f"the script had an error after step {steps[-1]}, and its restart may have skipped the code that failed. "
-        f"See `keepstep incidents {group.spec.job_id}`, and check the results"
-    )
-    if steps[-1] == group.reached_step:
-        group = group.say(now, EventReason.WORK_SKIPPED, f"the last start made no new step: {text}")
-    return group, f"; {text}"
 
 
 def _no_step_remark(group: Group) -> str:

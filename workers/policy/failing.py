@@ -8,7 +8,7 @@ from dataclasses import replace
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, FollowUp, Outcome, RankReport
 from workers.policy.actions import StopRanks
-from workers.policy.budget import FINAL_REASONS, charge
+from workers.policy.budget import FINAL_REASONS, charge, shorten_signature
 from workers.policy.causes import Cause
 from workers.policy.ending import STOP_LIMIT_S, give_up, lose_group
 from workers.policy.group import REPEAT_S, SHOWN, AgentSeen, Decision, Group, Observation, Recovery, Stage, gone_agents
@@ -117,6 +117,8 @@ def fail(group: Group, now: float, verdict: Verdict) -> Decision:
     if stop_reason:
         action = FollowUp.RELAUNCH if stop_reason.outcome is Outcome.LOST else FollowUp.STOP
         incident = replace(incident, action=action, action_reason=stop_reason.explanation)
+    elif verdict.kind is FailureClass.USER and group.spec.restart.max_user_errors == "auto":
+        incident = replace(incident, kind=FailureClass.UNKNOWN, action_reason="another try shows whether the script is at fault")
     group = put(group, incident).say(now, EventReason.FAILURE, incident.message, verdict.rank)
     if stop_reason:
         reason, explanation, outcome = stop_reason
@@ -129,7 +131,8 @@ def fail(group: Group, now: float, verdict: Verdict) -> Decision:
 def _may_follow_from_repeat(group: Group, rank: RankReport, verdict: Verdict) -> bool:
     """Return whether a rank may have failed in code that ran again only for the verification. That includes work after ``run.step``."""
     newest = group.restore.newest_step if group.restore else None
-    is_new_error = all(failure.signature != verdict.signature for failure in group.failures[-1:])
+    known = (*group.failures[-1:], *(failure for failure in group.failures if failure.rerun_step is not None))
+    is_new_error = all(failure.signature != shorten_signature(verdict.signature) for failure in known)
     return newest is not None and ((rank.step or 0) < newest or (rank.step == newest and is_new_error))
 
 

@@ -17,6 +17,7 @@ from workers.contract.messages import (
     CheckpointCheck,
     CheckpointRecord,
     Failure,
+    FailureClass,
     FirstRestore,
     Grant,
     GroupEvent,
@@ -232,7 +233,7 @@ class Group:
     stacks_asked_at: float | None = None  # when the stacks of silent ranks were requested
     doubts: tuple[str, ...] = ()  # reasons of this attempt's warnings about every resume
     pauses: tuple[str, ...] = ()  # places whose long pauses were reported
-    not_before: float | None = None  # earliest next start, after repeated failures
+    not_before: float | None = None  # earliest next start, after an error or repeated failures
     restore: RestoreOrder | None = None
     excluded: tuple[CheckpointFound, ...] = ()  # damaged checkpoints that this attempt ignores
     away_since: float | None = None  # since when a listed checkpoint cannot be read
@@ -404,7 +405,7 @@ class Group:
             phase = GroupPhase.RUNNING if self.stage is Stage.TRAINING else SHOWN[self.stage][1]
             return phase, f"waiting for storage: {self.storage_wait.problem}. The job keeps its state, and continues when the storage works"
         if self.backing_off:
-            return GroupPhase.RECOVERING, "the same failure occurred again without a new step, so the next start is delayed"
+            return GroupPhase.RECOVERING, self._delay_text()
         if self.stage == Stage.REPLACING and not self.roster.spares:
             return GroupPhase.RECOVERING, f"waiting for a free node, at most timeouts.replace_s = {self.spec.timeouts.replace_s:g} s"
         if self.stage == Stage.TRAINING:
@@ -424,6 +425,12 @@ class Group:
             return (GroupPhase.PREPARING if first else GroupPhase.RECOVERING), self.preparing
         at_first, later, message = SHOWN[self.stage]
         return (at_first if first else later), message
+
+    def _delay_text(self) -> str:
+        if self.not_before is None or not self.failures or self.failures[-1].kind != FailureClass.USER:
+            return "the same failure occurred again without a new step, so the next start is delayed"
+        pause_s = self.not_before - self.failures[-1].at
+        return f"the script had an error. The job waits {pause_s:.0f} s before it tries again, in case a short outage was the cause"
 
     def _training_text(self) -> str:
         size, full = len(self.spec.nodes), self.spec.resources.nodes

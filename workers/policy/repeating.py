@@ -17,6 +17,7 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.policy.checkpoint_actions import Unpin
 from workers.policy.group import Group, Observation, Stage, holders
 from workers.policy.locating import is_in_all_slots, older_states
+from workers.policy.second_try import choose_rerun_base
 from workers.policy.verification import MAX_REPEAT_SECONDS, find_exemption, is_proven, last_clear_verdict, repeat_base
 
 NO_BASE = f"KeepStep goes back only if a snapshot lies right before an update, at most one step or {MAX_REPEAT_SECONDS:.0f} s earlier"
@@ -43,14 +44,17 @@ def plan_repeat(group: Group, seen: Observation, newest: RestoreOrder, now: floa
     if not uses_slots or find_exemption(group, newest):
         return group, newest
     headers = _list_sketches(group, seen)
+    older = older_states(group, seen, newest) if headers else {}
+    usable = [header for header in headers if header.base_step in older]
+    if (base := choose_rerun_base(group, newest.step, usable)) is not None:
+        return group, replace(older[base], newest_step=newest.step, held_step=newest.step)
     if any(header.base_step == newest.step for header in headers):
         return group, replace(newest, held_step=newest.step)
     if is_proven(group, headers):
         return group, newest
     if group.restore is not None and group.restore.newest_step == newest.step:
         return group.with_verification(obstacle=INTERRUPTED), newest
-    older = older_states(group, seen, newest) if headers else {}
-    base = repeat_base(group, newest.step, [header for header in headers if header.base_step in older])
+    base = repeat_base(group, newest.step, usable)
     if base is None:
         return group.with_verification(obstacle=NO_BASE), newest
     return group, replace(older[base], newest_step=newest.step, held_step=newest.step)

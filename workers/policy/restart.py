@@ -61,6 +61,7 @@ from workers.policy.replacing import after_loss, begin_move, finish_move, needs_
 from workers.policy.replicas import compare_replicas, repair_replicas, separate_replicas
 from workers.policy.restoring import locate, stage
 from workers.policy.rollback import finish_rollback
+from workers.policy.second_try import settle_errors
 from workers.policy.serving import needed, restart_after, tend_restarts
 from workers.policy.starting_over import remember_later_stage, remember_start
 from workers.policy.storage_wait import await_storage, blame_storage
@@ -145,7 +146,7 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
     if (switched := follow_reporting(group, ranks)) is not group:
         group, ranks = switched, ranks_of(switched, seen)
     group = remember_start(finish_rollback(replace(group, ranks=ranks)), now)
-    group = report_nonfinite(group, ranks, now)
+    group = settle_errors(report_nonfinite(group, ranks, now), now)
     steps = [r.step for r in ranks if r.step and not r.counted]
     best = max([*steps, group.best_step or 0]) or None
     longest = max([group.longest_pause, *(r.longest_pause for r in ranks if r.longest_pause is not None)])
@@ -309,6 +310,7 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
     if group.recovery is not None and group.recovery.stopped_at is None:
         group = replace(group, recovery=replace(group.recovery, stopped_at=now))
     if group.not_before is not None and now < group.not_before:
+        group = replace(group, since=group.not_before)  # a pause must not use up the time in which a lost agent may return
         return Decision(group, (), "BackingOff", group.not_before)
     if not all(a.status and a.status.ready for a in seen.agents):
         return group.go(Stage.WARMING, now)

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
 from workers.contract.agent_messages import CheckpointFound, RestoreOrder
-from workers.contract.messages import FollowUp, Incident, Outcome
+from workers.contract.messages import FailureClass, FollowUp, Incident, Outcome
 from workers.contract.protection import KEPT_ROLLBACKS, Rollback
 from workers.policy.actions import StopRanks
 from workers.policy.causes import Cause
@@ -35,7 +35,8 @@ def is_past(rollback: Rollback, step: int) -> bool:
 
 def roll_back(group: Group, now: float, verdict: Verdict, good_step: int, bad_step: int) -> Decision:
     """Record an incident, and restart from the newest checkpoint up to ``good_step``. ``bad_step``: where the fault showed."""
-    incident = replace(_open_incident(group, verdict, now), action_reason="the job rolls back")
+    kind = FailureClass.UNKNOWN if verdict.kind is FailureClass.USER else verdict.kind  # only a fault that returns is the script's
+    incident = replace(_open_incident(group, verdict, now), kind=kind, action_reason="the job rolls back")
     group = put(abandon(group, verdict.cause, good_step, bad_step), incident).say(now, EventReason.FAILURE, incident.message, verdict.rank)
     group = replace(group.go(Stage.STOPPING, now), recovery=Recovery(incident, now), training=False, stacks_asked_at=None)
     return Decision(group, (StopRanks(group.generation),), "RollingBack", now + REPEAT_S)

@@ -42,10 +42,10 @@ def repeat_base(group: Group, newest_step: int, headers: Collection[SketchHeader
     ``headers``: the sketches, of any ranks, of the states that can be restored."""
     if is_proven(group, headers) or any(header.base_step == newest_step for header in headers):
         return None
-    return max((header.base_step for header in headers if _is_worth_repeating(header, newest_step)), default=None)
+    return max((header.base_step for header in headers if is_worth_repeating(header, newest_step)), default=None)
 
 
-def _is_worth_repeating(header: SketchHeader, newest_step: int) -> bool:
+def is_worth_repeating(header: SketchHeader, newest_step: int) -> bool:
     steps = newest_step - header.base_step
     is_cheap = steps == 1 or steps * header.step_seconds <= MAX_REPEAT_SECONDS
     return header.base_step < header.step <= newest_step and is_cheap

@@ -31,16 +31,20 @@ while True:
     run.step(total=total)
 assert total[0] == sum(range(30))
 """
+# After the first error, the resume is proven, so verification alone would repeat no step.
+BROKEN_EVALUATION = "(run.steps, generation) == (7, 0) or run.steps == 20 > first"
 FAILED_READ, FULL_DISK = "OSError(errno.EIO, 'Input/output error')", "OSError(errno.ENOSPC, 'No space left on device')"
 
 
 @pytest.mark.parametrize(
     ("when", "error", "expected", "words"),
     [
-        pytest.param("(run.steps, generation) == (7, 0)", FAILED_READ, ("SUCCEEDED", 1, 30, False), "error after step 7", id="failed read"),
-        pytest.param("(run.steps, generation) == (30, 0)", FAILED_READ, ("SUCCEEDED", 1, 30, True), "may have skipped", id="at the end"),
+        pytest.param("(run.steps, generation) == (7, 0)", FAILED_READ, ("SUCCEEDED", 1, 30, False), "code 0", id="failed read"),
+        pytest.param("(run.steps, generation) == (30, 0)", FAILED_READ, ("SUCCEEDED", 1, 30, False), "code 0", id="at the end"),
         pytest.param("run.steps == 7", "KeyError('lable')", ("FAILED", 2, 7, False), "a second try got no further", id="bug"),
-        pytest.param("run.steps > first", "KeyError('lable')", ("FAILED", 3, 3, False), "after each step", id="typo after run.step"),
+        pytest.param(BROKEN_EVALUATION, "KeyError('lable')", ("FAILED", 3, 20, False), "a second try got no further", id="evaluation"),
+        pytest.param("run.steps == 1 > first", "KeyError('lable')", ("SUCCEEDED", 1, 30, True), "code 0", id="no older snapshot"),
+        pytest.param("run.steps > first", "KeyError('lable')", ("FAILED", 3, 3, True), "after each step", id="typo after run.step"),
         pytest.param("run.steps == 7 * (generation + 1)", "MemoryError", ("SUCCEEDED", 4, 30, False), "code 0", id="leak"),
         pytest.param("run.steps == 7", FULL_DISK, ("LOST", 2, 7, False), "Free some space", id="full disk"),
     ],
@@ -56,3 +60,4 @@ def test_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, when: str, erro
     is_warned = any(event.reason == "WorkSkipped" for event in report.events)
     assert (report.outcome, len(report.incidents), report.checkpoint_step, is_warned) == expected, report.events
     assert words in report.message
+    assert all((each.lost_steps or 0) + each.verification_steps <= 1 for each in report.incidents)

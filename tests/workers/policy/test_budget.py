@@ -298,3 +298,11 @@ def test_the_steps_after_a_rollback_earn_another_try() -> None:
 def test_another_exception_at_the_same_step_earns_a_last_try(cause: Cause, expected: str) -> None:
     once, _ = charge(training(max_user_errors="auto"), NOW, replace(verdict(USER, "first"), cause=cause))
     assert follow(once, replace(verdict(USER, "second"), cause=cause), [40, 40]) == expected
+
+
+@pytest.mark.parametrize(("signal", "facts"), [(9, {}), (11, {"os_state": "D"})])
+def test_excused_failures_do_not_count_against_the_script(signal: int, facts: dict[str, Any]) -> None:
+    before = replace(training(), ranks=(rank(1, **facts),))
+    for _ in range(30):
+        before, _ = charge(before, NOW, replace(verdict(INFRASTRUCTURE), signal=signal))
+    assert follow(replace(before, ranks=()), replace(verdict(INFRASTRUCTURE), signal=11), [40] * 7) == "LLLLLLF"

@@ -108,7 +108,7 @@ def test_a_job_may_roll_back_on_metrics_that_stay_non_finite(seen: Observation, 
     assert decision.reason == reason
     if reason == "RollingBack":
         incident = decision.group.incidents[-1]
-        assert (incident.cause, incident.kind, incident.blamed_rank) == ("non_finite", FailureClass.USER, 1)
+        assert (incident.cause, incident.kind, incident.blamed_rank) == ("non_finite", FailureClass.UNKNOWN, 1)
         assert "rank 1 has reported NaN or infinite values of loss since step 38" in incident.message
 
 

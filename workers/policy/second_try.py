@@ -1,0 +1,61 @@
+"""PURE: makes the restart after an error of the script a fair test. It waits out a short outage, and runs the failed code again.
+
+That code may follow ``run.step``, as an evaluation does. Only a start from before that step is sure to reach it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from keepstep.protocol.verification import SketchHeader
+from keepstep.reasons import EventReason
+from workers.contract.messages import FailureClass, RankReport
+from workers.policy.group import Group
+from workers.policy.verification import is_worth_repeating
+
+PAUSE_SHARE = 0.02  # of the time that the job has trained since its last error
+LONGEST_PAUSE_S = 180.0
+SKIPPED = (
+    "The script had an error after step {step}, and its restart may have skipped the code that failed, such as an evaluation or a save. "
+    "See `keepstep incidents {job}`, and check the results"
+)
+
+
+def choose_pause(group: Group, blamed: RankReport, now: float) -> int:
+    """Return the seconds before the next try. ``group`` lacks the new failure."""
+    step = group.reached_step or 0
+    own_steps = step - (group.spec.origin.step if group.spec.origin else 0)
+    trained_s = max(now - (group.started_at or now), own_steps * (blamed.step_seconds or 0.0))  # steps also cover earlier attempts
+    since_errors = [now - f.at for f in group.failures if f.kind == FailureClass.USER and (not step or f.step != step)]
+    return int(min(LONGEST_PAUSE_S, PAUSE_SHARE * min([trained_s, *since_errors])))
+
+
+def choose_rerun_base(group: Group, newest_step: int, headers: Collection[SketchHeader]) -> int | None:
+    """Return the older step from which the failed code runs again, if ``newest_step`` could skip it.
+
+    ``headers``: the sketches of the older states that can be restored. Only an error that the job has had before is worth a long way."""
+    errors = {f.signature for f in group.failures if f.rerun_step == newest_step}
+    was_repeating = group.restore is not None and group.restore.newest_step == newest_step
+    has_new_incident = group.recovery is not None and group.recovery.incident.generation == group.generation
+    if not errors or (was_repeating and not has_new_incident):  # ``abandon_repeat`` costs no budget, so it must not loop
+        return None
+    has_returned = any(f.signature in errors and f.rerun_step != newest_step for f in group.failures)
+    return max((header.base_step for header in headers if has_returned or is_worth_repeating(header, newest_step)), default=None)
+
+
+def settle_errors(group: Group, now: float, has_finished: bool = False) -> Group:
+    """Close the errors that all ranks have come past. Warn about those whose code may not have run again."""
+    for step in sorted({f.rerun_step for f in group.failures if f.rerun_step is not None}):
+        if not has_finished and sum((rank.step or 0) > step for rank in group.ranks) < group.spec.world_size:
+            continue
+        group = replace(group, failures=tuple(replace(f, rerun_step=None) if f.rerun_step == step else f for f in group.failures))
+        if not all(_has_repeated(group, rank, step) for rank in group.ranks):
+            failed = group.incidents[-1].generation if group.incidents else group.generation - 1
+            group = group.say(now, EventReason.WORK_SKIPPED, SKIPPED.format(step=step, job=group.spec.job_id), generation=failed)
+    return group
+
+
+def _has_repeated(group: Group, rank: RankReport, step: int) -> bool:
+    start = group.restore.step if group.restore and rank.restored is not None else rank.loaded_step
+    return start is not None and start < step <= (rank.step or 0)
