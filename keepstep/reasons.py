@@ -107,7 +107,7 @@ class EventReason(StrEnum):
     NODES_CHANGING = "NodesChanging"  # a node is drained, granted or taken back, or ranks pause to move
     PREEMPTING = "Preempting"  # other jobs make room for this one
     NODES_CHANGED = "NodesChanged"  # the job continues on other, fewer or more nodes. Or whether leaving a node has helped
-    RESIZE_REFUSED = "ResizeRefused"  # the data position cannot be divided again, so the job waits for a node instead of shrinking
+    RESIZE_REFUSED = "ResizeRefused"  # the data position or the state fits only one size, so the job waits instead of shrinking
 
     # Checkpoints
     CHECKPOINT_COMMITTED = "CheckpointCommitted"  # a checkpoint is complete in storage
@@ -126,7 +126,7 @@ class EventReason(StrEnum):
 
     # The script
     STATE_NOT_SAVED = "StateNotSaved"  # something that training changes is in no snapshot, or the best model is gone
-    STATE_CHANGED = "StateChanged"  # training changed the parts, or an epoch was empty. Or a state may be another training's
+    STATE_CHANGED = "StateChanged"  # parts changed, replicas were dropped, an epoch was empty, or a state may be another's
     SETTINGS_CHANGED = "SettingsChanged"  # the script has other settings than when the restored state was saved, or a retry other inputs
     LOOP_STARTS_OVER = "LoopStartsOver"  # the loop ignores the restored step, so the job trains too long
     RANKS_NOT_JOINED = "RanksNotJoined"  # each JAX rank seems to train its own model

@@ -111,7 +111,7 @@ class NodeFiles:
     def verification(self, rank: int) -> Path:
         return self.shm / f"verification-{rank}.json"
 
-    def replica_digests(self, rank: int) -> Path:
+    def replica_digests(self, rank: int | str) -> Path:
         return self.shm / f"replica-{rank}.json"
 
     def array_digests(self, rank: int, step: int) -> Path:

@@ -6,14 +6,18 @@ A rank keeps its newest digests in one small file. Those of its single arrays ar
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
+
+import xxhash
 
 from keepstep.compat import StrEnum
 from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_whole
 from keepstep.protocol.sanitizing import Limits
 
+EARLY_STEPS = (3, 10)  # of each stage. Local SGD cannot average at both, because they have no common divisor
 KEPT_DIGESTS = 5  # two of the first steps, a pinned step, the first separate one, and the last one
 ArrayDigests = dict[Annotated[str, Limits(300)], int]  # by path, in the order of the state
 
@@ -33,8 +37,22 @@ class ReplicaDigest:
     step: int
     value: int
     occasion: Occasion = Occasion.TRAINING
-    fingerprinted: int = 0  # arrays that were digested on a device. Values are comparable only if this is equal
+    fingerprinted: int = 0  # arrays that were digested on a device, or a digest of the sampled paths. Values compare only if this is equal
     separate_from: int | None = None  # from this step on, each snapshot holds the rank's whole replica
+
+
+RankDigests = tuple[tuple[ReplicaDigest, tuple[int, ...]], ...]  # each digest with its ranks
+
+
+def digest_bytes(data: Any) -> int:
+    return xxhash.xxh3_64_intdigest(data) >> 11  # JSON carries 53 bits
+
+
+def group_ranks(pairs: Iterable[tuple[ReplicaDigest, int]]) -> RankDigests:
+    found: dict[ReplicaDigest, tuple[int, ...]] = {}
+    for digest, rank in pairs:
+        found[digest] = (*found.get(digest, ()), rank)
+    return tuple(found.items())
 
 
 def read_digests(shm: Path, rank: int) -> tuple[ReplicaDigest, ...]:

@@ -11,14 +11,13 @@ from keepstep.frameworks.registry import Adapter
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.protocol.replicas import Occasion, ReplicaDigest, publish_digest
-from keepstep.snapshot.digests import digest_arrays, digest_bytes
+from keepstep.protocol.replicas import EARLY_STEPS, Occasion, ReplicaDigest, digest_bytes, publish_digest
+from keepstep.snapshot.digests import digest_arrays
 from keepstep.snapshot.elastic import same
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.tree import CAPTURE_ERRORS, flatten
 from keepstep.stages.stage import Stage
 
-EARLY_STEPS = (3, 10)  # of each stage. Local SGD cannot average at both, because they have no common divisor
 OTHER_VALUES = "the values beside the arrays, such as the learning rate"
 _UNREADABLE = (*CAPTURE_ERRORS, PatchMismatch, RuntimeError, OSError)  # a comparison never ends training; the next snapshot reports these
 
@@ -48,11 +47,11 @@ class Replica:
                 self._values = self._stage.weights.copy_values()
 
     def mark_snapshot(self, shared: dict[str, Any], own: OwnState) -> None:
-        """Make a snapshot hold the whole replica, once the agent has asked for that."""
-        self._exists = self._place.world_size > 1 and any(shared.values())
+        """Make a snapshot hold the whole replica, once the agent has asked for that. If the adapter has, replicas differ on purpose."""
+        self._exists = self._place.world_size > 1 and any(shared.values()) and not own.has_own_replica
         if self._exists and self.separate_from is None and self._separation and self._separation.exists():
             self.separate_from = self._stage.job_steps
-        own.has_own_replica = self.separate_from is not None
+        own.has_own_replica |= self.separate_from is not None
 
     def check_snapshot(self, shared: dict[str, Any], may_be_stored: bool, is_regular: bool = True) -> float:
         """Publish a digest if this snapshot needs one, and return the seconds. Call it before the snapshot is complete."""
@@ -72,7 +71,9 @@ class Replica:
 
     def _publish_live(self) -> None:
         with contextlib.suppress(*_UNREADABLE):
-            self._publish(self._framework.capture(self._stage.parts)[0], is_edited=False)
+            shared, own = self._framework.capture(self._stage.parts)
+            if not own.has_own_replica:
+                self._publish(shared, is_edited=False)
 
     def _publish(self, shared: dict[str, Any], is_edited: bool) -> None:
         skeleton, leaves = flatten(shared)

@@ -6,15 +6,10 @@ import ctypes
 from collections.abc import Sequence
 from typing import Any
 
-import xxhash
-
+from keepstep.protocol.replicas import digest_bytes
 from keepstep.snapshot.copying import plain_address
 from keepstep.snapshot.fingerprint import fingerprints
 from keepstep.snapshot.tree import is_torch, spec_of
-
-
-def digest_bytes(data: Any) -> int:
-    return xxhash.xxh3_64_intdigest(data) >> 11  # JSON carries 53 bits
 
 
 def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], int]:

@@ -48,6 +48,10 @@ AFTER_FAILURE = (
     "The training at {failed} failed, but the job went on with the one at {label}. If that needs the first one's result, "
     "it may be wrong. To stop at a failure, put `set -e` into your shell script"
 )
+DROPS_REPLICAS = (
+    "Each rank had its own weights at step {step}, and the job now has fewer ranks. Training goes on without the replicas of the ranks "
+    "from {count} on. If you need them, run the job with its old size from an earlier checkpoint"
+)
 _NAME_IT = f"Give each training a name with the variable {NAME_VARIABLE}, or use a sweep"
 OTHER_TRIAL = (
     "The training at {label} has other hyperparameters than the saved one ({names}), so it does not get that state. "
@@ -350,6 +354,9 @@ class Stages:
         self._restored, handover.step = None, max(handover.step, state.step)
         self._is_resized = bool(state.ranks)
         stages, last = stages_of(self._environment, state, elastic)
+        place = self._environment.place
+        if place.rank == 0 and len(state.ranks or ()) > place.world_size and any(stage.own.has_own_replica for stage in stages):
+            self._warn(EventReason.STATE_CHANGED, DROPS_REPLICAS, DROPS_REPLICAS.format(step=state.step, count=place.world_size))
         if not handover.snapshot and begin is not None and begin.source_folders is not None:
             for stage in stages:
                 if stage.own.attached.get(SOURCE_FOLDERS) != []:  # imported state gains nothing by passing through a job

@@ -50,12 +50,18 @@ def unpack_sample(data: bytes) -> tuple[Sample, bytes]:
     """Return the first sample in ``data``, and the bytes after it. A float becomes an array. Raises ValueError, TypeError."""
     import numpy as np
 
+    rows, rest = split_sample(data)
+    return {path: Reading(Kind(kind), np.frombuffer(values, dtype), float(epsilon)) for path, kind, epsilon, dtype, values in rows}, rest
+
+
+def split_sample(data: bytes) -> tuple[list[tuple[Any, ...]], bytes]:
+    """Like ``unpack_sample``, but return rows of (path, kind, epsilon, type, bytes), which needs no NumPy."""
     line, _, data = data.partition(b"\n")
-    sample = {}
+    rows, rest = [], memoryview(data)
     for path, kind, epsilon, dtype, size in json.loads(line):
-        sample[path] = Reading(Kind(kind), np.frombuffer(data[:size], dtype), float(epsilon))
-        data = data[size:]
-    return sample, data
+        rows.append((path, kind, epsilon, dtype, bytes(rest[:size])))
+        rest = rest[size:]
+    return rows, bytes(rest)
 
 
 def are_equal(first: Reading, second: Reading) -> bool:

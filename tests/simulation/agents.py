@@ -123,6 +123,7 @@ class SimAgent:
     last_verification: Verification | None = None
     pinned: int | None = None  # a step that is kept until it is in storage
     flipped_at: int | None = None  # from this step on, its replica differs
+    drifts: bool = False  # so much that samples show it
     separate_from: int | None = None
     digests: dict[int, ReplicaDigest] = field(default_factory=dict)  # by step
     damaged: bool = False  # the part of the snapshot that all nodes share
@@ -322,7 +323,7 @@ class SimAgent:
     def launch(self, generation: int, restore: RestoreOrder, await_step: int, neighbors: list[SimAgent], now: float) -> None:
         self.generation, self.neighbors = generation, {other.inbox: other for other in neighbors if other is not self}
         self.restore, self.fetching = restore, FetchStatus()
-        self.digests, self.separate_from = {}, None
+        self.digests, self.separate_from = {}, restore.reached_step + 1 if restore.separates_replicas else None
         self.flipped_at = self.flipped_at if self.replica_at(restore.reached_step) else None
         self.wiped = self.wiped and not restore.pending
         self.stacks_of = self.gathered = self.severed = self.received = self.verdict = None
@@ -350,6 +351,7 @@ class SimAgent:
             sketches=(self.sketch,) if self.sketch and self.sketch.base_step in self.steps else (),
             verdict=self.verdict if self.ranks else None,
             replicas=tuple((digest, self.numbers) for digest in self.digests.values()),
+            replica_samples=tuple((self._sample(step), self.numbers) for step in self.steps & self.authors.keys() if stopped),
             separates_replicas=self.separate_from is not None,
             staged=dict(self.staged),
             pinned={} if self.pinned is None else dict.fromkeys(self.numbers, self.pinned),
@@ -369,6 +371,9 @@ class SimAgent:
             stacks_of=self.stacks_of,
             stacks=tuple(_stacks(rank) for rank in self.ranks if rank.ended_at is None) if self.stacks_of is not None else (),
         )
+
+    def _sample(self, step: int) -> ReplicaDigest:
+        return ReplicaDigest(self.authors[step][1], step, self.replica_at(step) if self.drifts else 0)
 
     def _holding(self, rank: int, step: int) -> StoredSnapshot:
         return StoredSnapshot(rank, step, self.generation, 0, False, self.large or not self.damaged, True, verified=not self.large)

@@ -28,6 +28,20 @@ def test_a_flipped_bit_is_repaired_despite_another_fault(run: Run, fault: str) -
     assert [i.blamed_node for i in group.group.incidents if i.cause == "replicas_differ"] == [group.agents[1].node_id]
 
 
+@pytest.mark.parametrize("fault", ["rank", "agent"])
+def test_no_restart_restores_a_drift(run: Run, fault: str) -> None:
+    group = training(run, nodes=2)
+    agent = group.agents[1]
+    until(run, lambda: agent.snapshot > max(agent.digests))
+    agent.drifts, agent.flipped_at = True, agent.snapshot
+    if fault == "rank":
+        group.rank_fails("kill", run.clock.at)
+    else:
+        group.agent_dies(run.clock.at, 2.0)
+    trains_again(run, group)
+    assert (group.group.generation, agent.flipped_at) == (1, None)
+
+
 def test_a_difference_that_returns_trains_on_and_the_agreeing_checkpoint_stays(run: Run) -> None:
     group = training(run, nodes=2)
     agreeing = group.group.checkpoint_step

@@ -22,9 +22,11 @@ pytestmark = pytest.mark.slow
 # Each rank first trains without KeepStep and without an accident, and writes down the result.
 SCRIPT = """
 import contextlib, glob, os, time, torch, keepstep
+from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState, post_localSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.distributed.optim import PostLocalSGDOptimizer
 run, case, is_first = keepstep.start(), os.environ["CASE"], os.environ["KEEPSTEP_GENERATION"] == "0"
+BYPASS_FROM = {"inner": 1, "late": 15}
 
 def build():
     torch.manual_seed(run.rank)
@@ -32,13 +34,15 @@ def build():
     net.unused = torch.nn.Parameter(torch.ones(2))
     group = torch.distributed.new_subgroups(1)[0] if case == "subgroups" else None
     ddp = torch.nn.parallel.DistributedDataParallel(net, find_unused_parameters=True, process_group=group)
+    if case == "post_local":
+        ddp.register_comm_hook(PostLocalSGDState(None, None, 11, post_local_gradient_allreduce=False), post_localSGD_hook)
     optimizer = torch.optim.SGD(net.parameters(), 0.1, 0.9)
     return ddp, PostLocalSGDOptimizer(optimizer, PeriodicModelAverager(7)) if case == "post_local" else optimizer
 
 def train(ddp, optimizer, step):
     accumulates = case == "accumulation" and step % 2
-    with ddp.no_sync() if accumulates or case == "no_sync" or (case == "post_local" and step > 11) else contextlib.nullcontext():
-        (ddp.module if case == "inner" else ddp)(torch.randn(8, 4)).square().mean().backward()
+    with ddp.no_sync() if accumulates or case == "no_sync" else contextlib.nullcontext():
+        (ddp.module if step >= BYPASS_FROM.get(case, 99) else ddp)(torch.randn(8, 4)).square().mean().backward()
     if not accumulates:
         optimizer.step()
         optimizer.zero_grad()
@@ -52,7 +56,7 @@ for step in range(1, 21):
     train(ddp, optimizer, step)
 torch.save(dict(ddp.module.named_parameters()), f"undisturbed-{run.rank}")
 ddp, optimizer = build()
-run.restore(model=ddp, optimizer=optimizer, elastic=case == "inner")
+run.restore(model=ddp, optimizer=optimizer, elastic=True)
 while (step := run.steps + 1) <= 20:
     if case in ("inner", "no_sync") and step == 5:
         wait_for(os.environ["KEEPSTEP_SHM"] + "/separate-replicas")
@@ -64,7 +68,9 @@ while (step := run.steps + 1) <= 20:
             ddp.module[2].weight.data.view(torch.int32)[0, 0] ^= 1 << 20
         if case == "inner":
             os.kill(os.getpid(), 9)
-    if case in ("inner", "no_sync"):
+    if is_first and (case, step, run.rank) == ("late", 18, 1):
+        os.kill(os.getpid(), 9)
+    if case in ("inner", "no_sync", "late"):
         torch.distributed.barrier()
     run.step()
 if case == "ema" and run.rank == 0:
@@ -89,11 +95,12 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
 
     async def main(case: str, nodes: int = 1, ranks: int = 2) -> Group:
         fields: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "every_steps": 12, "env": {"CASE": case}}
+        fields |= {"snapshot_every_steps": 1} if case == "late" else {}
         async with coordinated(led_spec(tmp_path, nodes, processes_per_node=ranks // nodes, **fields), monkeypatch, SCRIPT) as local:
             await local.until(lambda: local.coordinator.group.stage is Stage.ENDED, 240)
             group = local.coordinator.group
         assert (group.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 20), [event.message for event in group.events]
-        assert read_format(group) == (3 if case in ("inner", "no_sync") else 2)
+        assert read_format(group) == (3 if case in ("inner", "no_sync", "late", "post_local") else 2)
         for rank in range(ranks):
             saved = keepstep.load(group.checkpoints[-1].url, rank=rank).read()
             assert all(saved[name].equal(weight) for name, weight in torch.load(tmp_path / "work" / f"undisturbed-{rank}").items())
@@ -130,14 +137,22 @@ def test_a_script_that_bypasses_ddp_is_named_and_resumes_exactly(train: Train, t
     assert exported == by_rank[0] != by_rank[1]
 
 
+def test_a_drift_after_the_last_checkpoint_is_mixed_by_neither_a_kill_nor_the_end(train: Train) -> None:
+    group = train("late")
+    after_kill, at_end = list_alarms(group)
+    assert "model/0.weight" in after_kill
+    assert "python train.py" in at_end
+    assert [(i.cause, i.resumed_step) for i in group.incidents] == [("signal", 12), ("replicas_unsaved", 12)]
+
+
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("ranks", [1, 3])
-def test_each_rank_gets_one_whole_replica_in_a_resize(train: Train, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ranks: int) -> None:
+@pytest.mark.parametrize(("case", "ranks"), [("inner", 1), ("inner", 3), ("post_local", 1), ("post_local", 3)])
+def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str, ranks: int) -> None:
     from tests.workers.local_group import coordinated
 
-    source = train("inner")
+    source = train(case)
     origin = Origin(source.spec.job_id, source.checkpoints[-1].url, 20)
-    fields: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "origin": origin, "env": {"CASE": "inner"}}
+    fields: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "origin": origin, "env": {"CASE": case}}
 
     async def main() -> Group:
         async with coordinated(led_spec(tmp_path / "resized", processes_per_node=ranks, **fields), monkeypatch, SCRIPT + RESIZED) as local:
@@ -146,6 +161,7 @@ def test_each_rank_gets_one_whole_replica_in_a_resize(train: Train, tmp_path: Pa
 
     group = asyncio.run(main())
     assert (group.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 21), group.message
+    assert any("replicas of the ranks from 1 on" in event.message for event in group.events) == (ranks == 1)
 
 
 @pytest.mark.parametrize(
@@ -154,3 +170,4 @@ def test_each_rank_gets_one_whole_replica_in_a_resize(train: Train, tmp_path: Pa
 def test_state_that_differs_on_purpose_gives_no_alarm(train: Train, case: str) -> None:
     group = train(case)
     assert (list_alarms(group), group.incidents) == ([], ())
+    assert any(event.reason == EventReason.RESIZE_REFUSED for event in group.events) == (case == "subgroups")

@@ -363,7 +363,8 @@ class Agent(Supervisor):
 
     @_handles(ReadArrayDigests)
     async def read_array_digests(self, order: ReadArrayDigests) -> dict[int, ArrayDigests]:
-        found = {rank: read_array_digests(self.shm, rank, order.step) for rank in order.ranks if rank in self.ranks.numbers}
+        ranks, sampled = set(order.ranks) & set(self.ranks.numbers), self.survey.samples.arrays
+        found = {rank: read_array_digests(self.shm, rank, order.step) or sampled.get((rank, order.step), {}) for rank in ranks}
         return {rank: {self.ranks.mask.text(path): value for path, value in arrays.items()} for rank, arrays in found.items()}
 
     @_handles(Drill)

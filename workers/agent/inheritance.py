@@ -63,7 +63,8 @@ class Inheritance:
         discard_newer(self._shm, ranks, step)
         drop_newer(self._shm, step)
         drop_parity(self._shm, lambda head: head.step <= step)
-        for pattern in () if step else (files.snapshot("*", "*"), files.sketch("*", "*"), files.finished_stage("*")):
+        state = (files.snapshot("*", "*"), files.sketch("*", "*"), files.finished_stage("*"), files.replica_digests("*"))
+        for pattern in () if step else state:
             for path in self._shm.glob(pattern.name):
                 remove_own(path)
 
@@ -93,7 +94,7 @@ def _reduce_to_state(folder: Path, lineage: Lineage) -> None:
     """Remove all that concerns only the old processes, and all links and pipes. Raises OSError."""
     files, received = NodeFiles(folder), read_backups(folder, lineage.generation[1])
     state = (files.snapshot("*", "*"), files.parity("*", "*"), files.sketch("*", "*"), files.finished_stage("*"))
-    patterns = [path.name for path in (*state, files.metrics("*"), files.lineage())]
+    patterns = [path.name for path in (*state, files.metrics("*"), files.replica_digests("*"), files.lineage())]
     copies = set(filter(is_own_folder, folder.glob(files.copies("*").name)))
     for path in {path for parent in (folder, *copies) for path in parent.iterdir()} - copies:
         if path.is_symlink() or not path.is_file() or not any(map(path.match, patterns)):

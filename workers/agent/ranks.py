@@ -28,7 +28,6 @@ from keepstep.launcher.translation import rank_command
 from keepstep.protocol import messages
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import notes
-from keepstep.protocol.replicas import ReplicaDigest, read_digests
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.sanitizing import cut_text
 from keepstep.protocol.status_page import StatusPage
@@ -306,6 +305,8 @@ class Ranks:
         self.order, self.evidence, self._ranks = order, Evidence(), {}
         self.separates_replicas = False
         self._files.separate_replicas().unlink(missing_ok=True)
+        if order.restore.separates_replicas:
+            self.separate_replicas()
         for number in self.spec.processes_on(self.index):
             self._start(number, order, staged, recent_times=recent.get(number))
 
@@ -443,14 +444,6 @@ class Ranks:
 
     def verdict(self) -> MergedVerdict | None:
         return merge_verdicts([rank.verdict for rank in self._training if rank.verdict])
-
-    def read_replicas(self) -> tuple[tuple[ReplicaDigest, tuple[int, ...]], ...]:
-        """Return each digest with the ranks that have published it."""
-        found: dict[ReplicaDigest, tuple[int, ...]] = {}
-        for number in self.numbers:
-            for digest in read_digests(self.shm, number):
-                found[digest] = (*found.get(digest, ()), number)
-        return tuple(found.items())
 
     def metrics(self) -> dict[str, float]:
         """Return the newest metrics of the job's last and first rank, if they run here."""

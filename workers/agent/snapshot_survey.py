@@ -11,12 +11,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from keepstep.protocol.replicas import RankDigests, group_ranks, read_digests
 from keepstep.protocol.verification import SketchHeader
 from keepstep.reasons import EventReason
 from keepstep.snapshot.slots import Header, StoredSnapshot, holdings, pinned_steps, unpin
 from workers.contract.agent_messages import Copy, HeldParity
 from workers.state.copies import copies, keep_own, set_aside
 from workers.state.parity_file import held_parity
+from workers.state.replica_samples import ReplicaSamples
 from workers.state.sketches import list_sketches
 
 SMALL = 16 << 20  # bytes of a snapshot that takes no longer to verify than an order takes to arrive
@@ -36,6 +38,16 @@ class SnapshotSurvey:
     sketches: tuple[SketchHeader, ...] = ()
     pinned: dict[int, int] = field(default_factory=dict)  # rank -> step
 
+    def __post_init__(self) -> None:
+        self.samples = ReplicaSamples(self.shm, ())  # they outlast ``clear``, because a difference may be named later
+
+    def _list_ranks(self) -> list[int]:
+        """Return the node's ranks, and those that it may have had in another lineup."""
+        return sorted({*self.ranks, *(copy.rank for copy in self.copies if copy.whole)})
+
+    def read_replicas(self) -> RankDigests:
+        return group_ranks((digest, rank) for rank in self._list_ranks() for digest in read_digests(self.shm, rank))
+
     def read_pins(self) -> bool:
         """Read which snapshots are pinned. Returns whether that has changed."""
         before, self.pinned = self.pinned, {r: s for r, s in pinned_steps(self.shm, self.ranks).items() if s is not None}
@@ -50,7 +62,8 @@ class SnapshotSurvey:
             if holding.pinned and holding.step != saving:
                 unpin(self.shm, self.ranks, holding.step)
         self.pinned, self.held, self.copies, self.parity = {}, tuple(found), copies(self.shm), held_parity(self.shm)
-        self.sketches = list_sketches(self.shm, {*self.ranks, *(copy.rank for copy in self.copies if copy.whole)})
+        self.sketches = list_sketches(self.shm, self._list_ranks())
+        self.samples = ReplicaSamples(self.shm, self._list_ranks())
         self.generation = generation
 
     def _sort(self, received: Sequence[tuple[Header, bytes]]) -> list[StoredSnapshot]:

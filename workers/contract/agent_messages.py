@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from keepstep.protocol.replicas import ReplicaDigest
+from keepstep.protocol.replicas import RankDigests
 from keepstep.protocol.report import ErrorReport, Identifier, Source
 from keepstep.protocol.verification import SketchHeader, StepVerdict
 from keepstep.reasons import EventReason
@@ -226,7 +226,8 @@ class AgentStatus:
     sketches: tuple[SketchHeader, ...] = ()  # the same
     lineage: Lineage | None = None
     verdict: MergedVerdict | None = None
-    replicas: tuple[tuple[ReplicaDigest, tuple[int, ...]], ...] = ()  # each digest with its ranks; read after ``pinned``
+    replicas: RankDigests = ()  # read after ``pinned``
+    replica_samples: RankDigests = ()  # of ordinary snapshots, once the ranks have stopped
     separates_replicas: bool = False  # this generation has got ``SeparateReplicas``
     fetch: FetchStatus | None = None  # None unless the ranks wait for their state
     saving: SaveProgress | None = None  # this node's share of a checkpoint
@@ -268,6 +269,7 @@ class RestoreOrder:
     pending: bool = False
     newest_step: int | None = None  # see ``RestoreFrom``
     held_step: int | None = None  # agents pin its snapshots, which become a checkpoint if the resume differs
+    separates_replicas: bool = False  # each rank saves its whole replica from its first snapshot on
 
     @property
     def reached_step(self) -> int:

@@ -37,6 +37,7 @@ from workers.policy.checkpoint_retention import count_older, to_prune
 from workers.policy.checkpoint_schedule import common_pin, has_restart_cost_checkpoint, pause, step_to_ask, storage_pause
 from workers.policy.group import KEPT_RECORDS, Group, Observation, Stage
 from workers.policy.repeating import has_hold_cost_checkpoint, is_only_held
+from workers.policy.replicas import UNCOMPARED, is_uncompared
 
 COMMITS_IN = frozenset({Stage.TRAINING, Stage.FINISHING, Stage.ENDING, Stage.SAVING})
 LAST_TRIES = 3  # for the final checkpoint, because the write itself may be what kills an agent
@@ -135,7 +136,7 @@ def take_results(group: Group, seen: Observation, now: float) -> Follow:
     for result in seen.results:
         match result:
             case Saved():
-                group, more = _take_saved(group, result, now)
+                group, more = _take_saved(group, seen, result, now)
             case RestoreTried():
                 group, more = _take_trial(group, result, now), ()
             case BytesRead():
@@ -152,7 +153,7 @@ def take_results(group: Group, seen: Observation, now: float) -> Follow:
     return group, follow
 
 
-def _take_saved(group: Group, result: Saved, now: float) -> Follow:
+def _take_saved(group: Group, seen: Observation, result: Saved, now: float) -> Follow:
     record = result.record
     if parse_base_name(record.url):
         return _note(group, base_generation=record.generation), ()
@@ -167,7 +168,8 @@ def _take_saved(group: Group, result: Saved, now: float) -> Follow:
     group = replace(group, checkpoints=(*group.checkpoints, record)[-KEPT_RECORDS:])
     size = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
     size += f". Of these, {record.frozen_bytes / 2**20:.1f} MiB are frozen and stored once per job" if record.frozen_bytes else ""
-    return group.say(now, EventReason.CHECKPOINT_COMMITTED, f"step {record.step}: {size}"), ()
+    remark = UNCOMPARED if is_uncompared(group, seen, record.step) else ""
+    return group.say(now, EventReason.CHECKPOINT_COMMITTED, f"step {record.step}: {size}{remark}"), ()
 
 
 def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:

@@ -22,12 +22,18 @@ class Difference:
     why_script: str = ""  # why the script is to blame; empty if it is not, or if replicas differ on purpose
     evidence: str = ""  # empty until the arrays are named
     separate_from: int | None = None  # see ``ReplicaDigest``, for all ranks
+    found_at: float = 0.0
 
 
 @dataclass(frozen=True)
 class ReplicaState:
     difference: Difference | None = None  # until a later generation has restored its state
     blames_script: bool = False
+
+    @property
+    def stay_apart(self) -> bool:
+        """Whether the replicas will differ after a restart too."""
+        return self.blames_script or (self.difference is not None and self.difference.remedy is Remedy.SEPARATE)
 
     def compares(self, step: int) -> bool:
         """Return whether a difference at ``step`` would be a new one."""

@@ -4,6 +4,7 @@
                                                                  -> the script: SeparateReplicas, and train on
 
 A rank publishes its digest before it pins a step. So a barred step is never saved, and the newest checkpoint is one that agreed.
+Ordinary snapshots are compared by samples, before a restart or a final checkpoint uses them.
 """
 
 from __future__ import annotations
@@ -17,9 +18,10 @@ from keepstep.reasons import EventReason
 from workers.contract.messages import FailureClass
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_actions import DifferenceNamed, NameDifference, SeparateReplicas
-from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage
+from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, all_stopped, holders
+from workers.policy.inheriting import drop_stale, has_inherited, lineages
 from workers.policy.replica_state import Difference, Remedy
-from workers.policy.rollback import keep_good, roll_back
+from workers.policy.rollback import abandon, keep_good, roll_back
 from workers.policy.verdict import Verdict
 
 Digests = Mapping[ReplicaDigest, list[int]]  # of one step, with their ranks
@@ -30,6 +32,9 @@ SCRIPT = (
     "Then train again from {agreed}"
 )
 EDITED = "step {step} is not saved, because the script changed the weights of only some ranks after it. Change them on all ranks"
+UNSAVED = "the script ended before its differing replicas were saved, so KeepStep repeats the steps since the last checkpoint to save them"
+UNCOMPARED = ". Its replicas were not compared in full, because the ranks had ended. If you doubt it, use an earlier checkpoint"
+SEPARATING_S = 60.0  # ranks that train on for this long without separate snapshots cannot take them, as for lack of memory
 
 
 def judge_digests(digests: Digests, ranks_per_node: int, may_repair: bool) -> Difference | None:
@@ -67,10 +72,11 @@ def compare_replicas(group: Group, seen: Observation, now: float) -> tuple[Group
     if known and known.evidence and any(rank.generation > known.generation and rank.restored_at for rank in group.ranks):
         group = group.with_replicas(difference=None)
     by_step = _collect_digests(group, seen)
-    for step in sorted(by_step):
-        if group.replicas.compares(step) and sum(map(len, by_step[step].values())) == group.spec.world_size:
-            found = judge_digests(by_step[step], group.spec.resources.processes_per_node, _may_repair(group))
-            group = group.with_replicas(difference=found) if found else group
+    for step, digests in _choose_comparable(group, seen, by_step):
+        if group.replicas.compares(step) and (found := judge_digests(digests, group.spec.resources.processes_per_node, _may_repair(group))):
+            group = group.with_replicas(difference=replace(found, found_at=now))
+            if found.remedy is Remedy.ROLL_BACK and group.stage is Stage.STOPPING:  # the ranks restart anyway
+                group = abandon(group, Cause.REPLICAS_DIFFER, step - 1, step)
     if (found := group.replicas.difference) is None:
         return group, ()
     if found.separate_from is None:
@@ -79,13 +85,49 @@ def compare_replicas(group: Group, seen: Observation, now: float) -> tuple[Group
     return group, () if found.evidence or task in seen.tasks else (task,)
 
 
-def _collect_digests(group: Group, seen: Observation) -> Mapping[int, Digests]:
+def _collect_digests(group: Group, seen: Observation, of_samples: bool = False) -> Mapping[int, Digests]:
     by_step: dict[int, dict[ReplicaDigest, list[int]]] = defaultdict(dict)
-    for agent in seen.agents:
-        for digest, ranks in agent.status.replicas if agent.status else ():
-            if digest.generation == group.generation:
+    generation = _find_generation(group, seen)
+    for status in (agent.status for agent in holders(group, seen) if agent.status):
+        for digest, ranks in status.replica_samples if of_samples else status.replicas:
+            if digest.generation == generation:
                 by_step[digest.step].setdefault(digest, []).extend(ranks)
     return by_step
+
+
+def _find_generation(group: Group, seen: Observation) -> int | None:
+    """Return the generation whose state the nodes hold, maybe of a lost attempt. None if it is unknown or abandoned."""
+    generation = group.generation
+    if group.restore is None and has_inherited(group, seen):
+        if not all_stopped(seen) or drop_stale(group, seen):
+            return None
+        _, generation = max(lineage.generation for lineage in lineages(seen))
+    return None if any(generation <= rollback.generation for rollback in group.protection.rollbacks[-1:]) else generation
+
+
+def _choose_comparable(group: Group, seen: Observation, by_step: Mapping[int, Digests]) -> list[tuple[int, Digests]]:
+    """Return the steps that all ranks have digested. After the ranks have stopped, nothing more comes, so parts and samples count too."""
+    complete = {step: digests for step, digests in by_step.items() if _is_complete(group, digests)}
+    present = (agent.status for agent in seen.agents if agent.status and agent.missing_since is None and not agent.node_lost)
+    if _has_separate(by_step) or not all(status.stopped or status.stuck for status in present):
+        return sorted(complete.items())
+    others = (*sorted(by_step.items()), *sorted(_collect_digests(group, seen, of_samples=True).items()))
+    return sorted(complete.items()) + [(step, digests) for step, digests in others if step not in complete and step > _stored_step(group)]
+
+
+def _is_complete(group: Group, digests: Digests) -> bool:
+    return sum(map(len, digests.values())) >= group.spec.world_size
+
+
+def _has_separate(by_step: Mapping[int, Digests]) -> bool:
+    return any(digest.separate_from is not None for digests in by_step.values() for digest in digests)
+
+
+def is_uncompared(group: Group, seen: Observation, step: int) -> bool:
+    """Return whether a checkpoint stores replicas once, although not all ranks have digested them."""
+    by_step = _collect_digests(group, seen)
+    has_replicas = any(agent.status.replicas or agent.status.replica_samples for agent in seen.agents if agent.status)
+    return has_replicas and group.stage is not Stage.TRAINING and not (_has_separate(by_step) or _is_complete(group, by_step.get(step, {})))
 
 
 def _stored_step(group: Group) -> int:
@@ -102,7 +144,7 @@ def _find_separation(by_step: Mapping[int, Digests], world_size: int) -> int | N
     """Return the step from which all ranks save their whole replica. None until they do."""
     pairs = (pair for digests in by_step.values() for pair in digests.items())
     steps = {rank: digest.separate_from for digest, ranks in pairs if digest.separate_from is not None for rank in ranks}
-    return max(steps.values()) if len(steps) == world_size else None
+    return max(steps.values()) if len(steps) >= world_size else None
 
 
 def name_arrays(ours: Mapping[str, int], theirs: Mapping[str, int]) -> str:
@@ -134,14 +176,24 @@ def _announce(group: Group, arrays: str, now: float) -> Group:
 
 
 def repair_replicas(group: Group, now: float) -> Decision | None:
-    """Roll all ranks back after an accident, because the outlier's gradients have reached the others. None: there was none."""
+    """Roll all ranks back after an accident, whose gradients have reached them all, or to get a final checkpoint. None: no need."""
     found = group.replicas.difference
-    if found is None or (found.remedy, found.generation) != (Remedy.ROLL_BACK, group.generation):
+    if found is None or found.generation != group.generation or not (found.remedy is Remedy.ROLL_BACK or _ends_unsaved(group, found)):
         return None
     if not found.evidence:
         return Decision(group, (), "NamingDifference", now + REPEAT_S)
     verdict = Verdict(FailureClass.INFRASTRUCTURE, Cause.REPLICAS_DIFFER, found.outlier, found.evidence, "replicas_differ", now)
+    if found.remedy is Remedy.SEPARATE:
+        verdict = Verdict(FailureClass.USER, Cause.REPLICAS_UNSAVED, None, UNSAVED, "replicas_unsaved", now)
     return roll_back(group, now, verdict, found.step - 1, found.step)
+
+
+def _ends_unsaved(group: Group, found: Difference) -> bool:
+    """Return whether the script has finished too soon for ``SeparateReplicas``. A repeat has that order from its start."""
+    if found.remedy is not Remedy.SEPARATE or group.spec.trial or (group.restore and group.restore.separates_replicas):
+        return False
+    early = [rank for rank in group.ranks if rank.exit_code == 0 and (rank.step_at or 0.0) < found.found_at + SEPARATING_S]
+    return len(early) == group.spec.world_size and group.replicas.bars(group.best_step or 0)
 
 
 def separate_replicas(group: Group, seen: Observation) -> tuple[SeparateReplicas, ...]:

@@ -105,6 +105,8 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
         group = replace(group, end=seen.end)
     if (diverged := handle_divergence(group, seen, now)) is not None:
         return diverged
+    if group.stage is Stage.FINISHING and (repair := repair_replicas(group, now)) is not None:
+        return repair
     if group.end is not None and (group.stage in _ENDS_AT_ONCE or ranks_wait(group, seen)):
         group = end_idle(group, now)
     if group.roster.vacates and group.stage in _BETWEEN_GENERATIONS and not group.roster.untried:  # else its state is on the way

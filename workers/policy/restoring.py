@@ -169,7 +169,7 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
         spec=group.spec if group.spec.owns_folder else replace(group.spec, owns_folder=True),  # the listing has claimed it
         move=None,
         generation=newest_generation(group, seen) + 1,
-        restore=restore,
+        restore=replace(restore, separates_replicas=group.replicas.stay_apart),
         training=False,
         nonfinite=(),
     )

@@ -63,7 +63,7 @@ from keepstep.frameworks.pytorch.timeouts import lift_timeouts
 from keepstep.frameworks.pytorch.timing import Timing
 from keepstep.frameworks.pytorch.unsharded import reshard, reshard_at_each_step
 from keepstep.frameworks.pytorch.updates import announce_updates
-from keepstep.frameworks.pytorch.wrapping import is_engine, scaler_of, uncompiled, unwrap
+from keepstep.frameworks.pytorch.wrapping import ddp_modules, is_engine, scaler_of, uncompiled, unwrap
 from keepstep.frameworks.registry import Gate
 from keepstep.patches.pytorch import BACKGROUND_COPIES, DEFAULT_STORE, FLIGHT_RECORDER, MODULES, TENSORS, TIMEOUTS
 from keepstep.position.sources import begin_restored_epoch
@@ -109,6 +109,8 @@ class Torch:
         self._engines: dict[str, Engine] = {}
         self._flat: dict[str, FlatModule] = {}
         self._in_engines: set[str] = set()  # optimizers that an engine saves
+        self._is_local_sgd = False
+        self._on_subgroups: list[str] = []  # of DDP. They may be different parts of a model
         self.queue = None if self.device.type == "cpu" else TorchQueue(self.device)
         self._windows = Windows()
         self._trainable = Trainable({})
@@ -138,6 +140,8 @@ class Torch:
                 reshard_at_each_step(part)
         reshard()  # or we would track the gathered parameters
         self._find_wrappers(parts)
+        self._is_local_sgd = not self._alone and any(is_a(part, LOCAL_SGD) for part in parts.values())
+        self._on_subgroups = [name for name, ddp in ddp_modules(parts).items() if ddp.process_group.size() < self._world_size]
         self._equal = None
         self._windows.begin(parts)
         self._trainable = Trainable(parts, self._trainable)
@@ -173,8 +177,7 @@ class Torch:
         """Return (state that is equal on all ranks, state of this rank). Tensors are not copied."""
         if self._equal is None:
             ordinary = {name: part for name, part in parts.items() if isinstance(part, torch.nn.Module) and name not in self._flat}
-            is_local_sgd = not self._alone and any(is_a(part, LOCAL_SGD) for part in parts.values())
-            self._equal = {name: frozenset() if is_local_sgd else self._equal_names(part) for name, part in ordinary.items()}
+            self._equal = {name: self._equal_names(part) for name, part in ordinary.items()}
             named = [(names, unwrap(parts[part])) for part, names in self._equal.items()]
             self._replicated = {
                 id(p) for names, module in named for name, p in module.named_parameters(remove_duplicate=False) if name in names
@@ -199,6 +202,7 @@ class Torch:
         random, window = self._random_state(), self._windows.state(parts)
         mine = OwnState(own, random, window=window, buckets=orders, lead=self._lead, requires_grad=self._trainable.state(), lora=self._lora)
         mine.on_device = {} if self.device.type == "cpu" else places
+        mine.has_own_replica = self._is_local_sgd
         return shared, mine
 
     def _state(self, name: str, part: Any) -> tuple[Any, Places]:
@@ -281,6 +285,8 @@ class Torch:
         return [engine.passes.warning for engine in self._engines.values() if engine.passes.warning]
 
     def fixed_size(self) -> str | None:
+        if self._on_subgroups:
+            return f"{self._on_subgroups[0]} uses DDP on a subgroup, so KeepStep cannot tell whose weights a rank needs after a resize"
         return next((f"{name} has flat shards that fit only {self._world_size} ranks" for name in (*self._engines, *self._flat)), None)
 
     def step_finished(self) -> None:

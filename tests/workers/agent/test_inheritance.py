@@ -80,7 +80,7 @@ def test_only_plain_files_of_this_node_and_an_earlier_attempt_are_taken(tmp_path
     for generation, (folder, name) in enumerate([(old, "a"), (of_neighbor, "b"), (later, "a")]):
         folder.mkdir()
         Inheritance(folder, name).begin(1, generation, 0)
-    for name in ("snap-0-0", "group.json", "restore-pending"):
+    for name in ("snap-0-0", "replica-0.json", "group.json", "restore-pending"):
         (old / name).touch()
     os.mkfifo(old / "snap-0-1")
     (old / "copies-3").symlink_to(of_neighbor)
@@ -88,6 +88,6 @@ def test_only_plain_files_of_this_node_and_an_earlier_attempt_are_taken(tmp_path
     heir = Inheritance(own, "a")
     assert heir.take_over(replace(spec, inherits=None)) is None
     assert heir.take_over(spec) == Lineage((1, 0))
-    assert sorted(os.listdir(own)) == ["lineage.json", "snap-0-0"]
+    assert sorted(os.listdir(own)) == ["lineage.json", "replica-0.json", "snap-0-0"]
     heir.drop([0], None)
     assert os.listdir(own) == os.listdir(of_neighbor) == os.listdir(later) == ["lineage.json"]

@@ -9,8 +9,10 @@ import pytest
 
 from keepstep.protocol.replicas import Occasion, ReplicaDigest
 from orchestrator.core.nodes.suspects import gives_strike
-from tests.workers.make import GENERATION, NOW, group, look, rank, said, spec, status, with_memory
-from workers.policy.checkpoint_actions import DifferenceNamed, NameDifference, SaveCheckpoint, SeparateReplicas, Unpin
+from tests.workers.make import GENERATION, MEMORY_40, NOW, committed, ended, group, held, look, rank, said, spec, status, with_memory
+from tests.workers.make import found as stored
+from workers.contract.agent_messages import Lineage
+from workers.policy.checkpoint_actions import DifferenceNamed, NameDifference, SaveCheckpoint, Saved, SeparateReplicas, Unpin
 from workers.policy.group import Decision, Observation, Stage
 from workers.policy.locating import without_storage
 from workers.policy.replica_state import Difference, Remedy, ReplicaState
@@ -89,3 +91,52 @@ def test_no_restart_uses_snapshots_that_may_mix_replicas(remedy: Remedy, separat
     state = ReplicaState(Difference(GENERATION, 40, (0, 1), remedy, separate_from=separate_from))
     found = without_storage(group(Stage.LOCATING, replicas=state), with_memory((39, 40), (39, 40)))
     assert (found and found.step) == step
+
+
+def stopped(values: str, field: str, separate_from: int | None = None, **fields: Any) -> Observation:
+    """All nodes hold step 40. One with "-" has no digest."""
+    digests = [((ReplicaDigest(GENERATION, 40, ord(v), separate_from=separate_from), (n,)),) * (v != "-") for n, v in enumerate(values)]
+    return look(*(status(n, holdings=(held(n, 40),), **{field: each}, **fields) for n, each in enumerate(digests)), catalog=(stored(30),))
+
+
+@pytest.mark.parametrize("attempt", [1, 2], ids=["own", "inherited"])
+@pytest.mark.parametrize(
+    ("values", "field", "separate_from", "step"),
+    [
+        ("aa-", "replica_samples", None, 40),
+        ("ab-", "replica_samples", None, 30),
+        ("abc", "replicas", None, 30),
+        ("ab-", "replicas", None, 30),
+        ("abc", "replicas", 35, 40),
+        ("ab-", "replicas", 35, 40),
+    ],
+)
+def test_snapshots_are_compared_before_a_restart(attempt: int, values: str, field: str, separate_from: int | None, step: int) -> None:
+    before = group(Stage.LOCATING, given=spec(3, attempt=attempt), incarnations={n: f"i{n}" for n in range(3)})
+    seen = stopped(values, field, separate_from, lineage=Lineage((1, GENERATION)))
+    restore = decide_group(replace(before, generation=GENERATION + attempt - 1), seen, NOW).group.restore
+    assert (restore and restore.step) == step
+
+
+@pytest.mark.parametrize(("values", "saves"), [("aa", True), ("ab", False)])
+def test_samples_are_compared_before_a_final_checkpoint(values: str, saves: bool) -> None:
+    actions = decide_group(group(Stage.FINISHING), stopped(values, "replica_samples"), NOW).actions
+    assert [type(action) for action in actions] == [SaveCheckpoint if saves else NameDifference]
+
+
+@pytest.mark.parametrize(
+    ("values", "field", "says"), [("aa", "replica_samples", True), ("aa", "replicas", False), ("--", "replicas", False)]
+)
+def test_a_checkpoint_says_that_it_was_not_compared(values: str, field: str, says: bool) -> None:
+    seen = replace(stopped(values, field), results=(Saved(committed(40)),))
+    assert ("not compared" in decide_group(group(Stage.FINISHING), seen, NOW).group.events[0].message) is says
+
+
+@pytest.mark.parametrize(
+    ("separate_from", "age_s", "is_repeat", "repeats"),
+    [(None, 1, False, True), (40, 1, False, False), (None, 99, False, False), (None, 1, True, False)],
+)
+def test_a_script_that_ends_unsaved_repeats_once(separate_from: int | None, age_s: float, is_repeat: bool, repeats: bool) -> None:
+    state = ReplicaState(Difference(GENERATION, 38, (0, 1), SEPARATE, evidence="named", separate_from=separate_from, found_at=NOW - age_s))
+    before = group(Stage.TRAINING, training=True, replicas=state, restore=replace(MEMORY_40, step=30, separates_replicas=is_repeat))
+    assert (decide_group(before, look(status(0, ended(0)), status(1, ended(1))), NOW).reason == "RollingBack") is repeats
