@@ -6,9 +6,8 @@ Safety is checked at each save, against the row that was there before; liveness 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from typing import Any
-
-from sqlalchemy import select
 
 from keepstep.reasons import Reason
 from orchestrator.adapters.db.tables import LEASES
@@ -66,8 +65,8 @@ class CheckedStore:
 
     def _check_fence(self, fence: int, save: Callable[[], Any]) -> Any:
         """The newest fence is read beside the code that is tested."""
-        with self._store._engine.begin() as connection:
-            newest = connection.execute(select(LEASES.c.fence)).scalar_one()
+        with closing(self._store._engine.raw_connection()) as connection:
+            ((newest,),) = connection.execute(f"SELECT fence FROM {LEASES.name}")
         saved = save()
         if fence != newest:
             raise Violation(f"who lost the lease writes nothing: {fence} wrote, {newest} leads")

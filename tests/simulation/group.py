@@ -232,6 +232,7 @@ class SimGroup:
             if not self.agents and self.shell.end_request is None:
                 return  # its placement group has no room yet
             seen = replace(seen, last_step=self.storage.logs.last_step(self.group))
+            before = self.group.members, self.group.generation
             decision, unsaved = self.shell.decide(seen, now)
             self.storage.logs.launch(self.group)
             self._saving = (self.shell.saved(now), self.shell.keepers) if unsaved else None
@@ -250,7 +251,8 @@ class SimGroup:
             self.watch(self, True)
             if not self.coordinator or (not decision.actions and self.group.stage is stage):
                 break
-        self._publish(now)
+        is_current = not decision.actions and (self.group.members, self.group.generation) == before
+        self._publish(seen if is_current else self._seen(now), now)
 
     def _take_over(self, waited_s: float, now: float) -> bool:
         """Return whether a new coordinator leads. It knows only what the agents that answer can tell it."""
@@ -442,8 +444,8 @@ class SimGroup:
         tasks, stored = frozenset(self.tasks.running), OutputsResult(self.group.generation)
         return Observation(agents, self.catalog, tasks=tasks, others=others, released=released, outputs=stored)
 
-    def _publish(self, now: float) -> None:
-        new = self.shell.report(self._seen(now), now, stored=True)
+    def _publish(self, seen: Observation, now: float) -> None:
+        new = self.shell.report(seen, now, stored=True)
         if new.version != self.report.version:
             self.history = [*self.history[-20:], self.report]
         self.report = new
