@@ -26,6 +26,7 @@ from workers.contract.agent_messages import (
     Holder,
     Lineage,
     Link,
+    LossRise,
     Member,
     MergedVerdict,
     OwnSource,
@@ -42,6 +43,7 @@ from workers.policy.lost_nodes import RANKS_END_S
 
 GLOO = ErrorReport("RuntimeError", "Connection closed by peer", "", "train.py:3 in step")
 BUG = ErrorReport("ValueError", "a bug", "", "train.py:9 in step")
+LEAK = ErrorReport("MemoryError", "", "", "train.py:7 in step")
 
 
 WAITS = ("all_reduce (torch/distributed/distributed_c10d.py:3252)", "step (train.py:20)")
@@ -122,6 +124,8 @@ class SimAgent:
     verdict: MergedVerdict | None = None
     last_verification: Verification | None = None
     pinned: int | None = None  # a step that is kept until it is in storage
+    unlinked_pin: int | None = None  # a pinned step that only its ranks still have
+    rise: LossRise | None = None
     flipped_at: int | None = None  # from this step on, its replica differs
     drifts: bool = False  # so much that samples show it
     separate_from: int | None = None
@@ -179,10 +183,16 @@ class SimAgent:
         self.kept = Kept()
 
     def loses_memory(self) -> None:
-        """Its machine went away, or its shared memory was cleaned."""
+        """Its machine went away, or its shared memory was lost for good."""
         self.snapshot = self.pinned = self.gathered = self.parity = self.sketch = None
         self.copies, self.older, self.wiped = set(), set(), True
         self.lineage, self.authors = None, {}
+
+    def gets_cleaned(self) -> None:
+        """Its files in shared memory are removed. It writes its lineage again, and ranks their snapshots at their next step."""
+        lineage, self.unlinked_pin = self.lineage, self.pinned or self.unlinked_pin
+        self.loses_memory()
+        self.lineage, self.received = lineage, None
 
     def inherit(self, old: SimAgent) -> None:
         old.ranks = []
@@ -203,6 +213,7 @@ class SimAgent:
         self.authors = {step: author for step, author in self.authors.items() if step <= last}
 
     def take_snapshot(self, step: int) -> None:
+        self.pinned, self.unlinked_pin = self.pinned or self.unlinked_pin, None
         self.snapshot, self.older = step, {step - 1, self.pinned or 0} - {0}
         self.authors[step] = self.spec.attempt, self.generation
         self.sketch = SketchHeader(step - 1, step, self.generation, self.spec.world_size, 0.5, self.last_verification)
@@ -327,6 +338,7 @@ class SimAgent:
         self.flipped_at = self.flipped_at if self.replica_at(restore.reached_step) else None
         self.wiped = self.wiped and not restore.pending
         self.stacks_of = self.gathered = self.severed = self.received = self.verdict = None
+        self.unlinked_pin = self.rise = None
         self.ranks = [SimRank(number, n, now, restore.step, await_step) for n, number in enumerate(self.numbers)]
 
     def stop(self, generation: int, now: float) -> None:
@@ -356,6 +368,7 @@ class SimAgent:
             staged=dict(self.staged),
             pinned={} if self.pinned is None else dict.fromkeys(self.numbers, self.pinned),
             metrics={},
+            rise=self.rise if self.ranks else None,
             fenced=self.fenced,
             copies=tuple(self.copies),
             parity=(self.parity,) if self.parity else (),

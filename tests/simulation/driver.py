@@ -38,6 +38,8 @@ SUSPEND_S = 1200.0  # within which a job must be at rest whose suspension was as
 CANCEL_S = 200.0  # within which a job must have ended that was cancelled before the calm
 ROOTS = Roots("/storage/jobs", "/storage/bundles")
 FAILS = ("kill", "kill", "hang", "bug")
+TROUBLES = ("cleaning", "cleaning", "rise", "rise", "leak", "drift", "full", "change", "processes", "power")
+CHANGES = ({"priority": 30}, {"priority": 70}, {"restart.max_infrastructure": 1}, {"restart.max_user_errors": 3})
 
 
 class Run:
@@ -47,6 +49,7 @@ class Run:
         self.rules = rules or Rules("least_run_time" if seed % 4 == 1 else "fifo", min_run_s=[5.0, 300.0][seed % 5 == 0])
         self.dice, self.clock = Dice(seed), SimClock()
         self.outages = Dice(seed + 10**6)  # of the storage
+        self.troubles = Dice(seed + 2 * 10**6)
         self.storm = seed % 3 == 2  # mostly nodes fail, so that jobs live long enough to change them several times
         self.cluster = SimCluster(self.clock, self.dice, nodes=nodes or (5 if self.storm else self.dice.random.randint(1, 4)))
         self.cluster.cuts_off |= cuts_off or self.storm
@@ -91,6 +94,8 @@ class Run:
         """Faults for a while, then calm until everything has ended; raises Violation."""
         if self.dice.seed % 7 == 6:
             self.cluster.flaws[self.cluster.node_ids[0]] = "crash" if self.dice.seed % 4 else "slow"
+        if self.dice.seed % 21 == 5:  # a storm has free nodes to try
+            self.cluster.flaws[self.troubles.random.choice([1, "node1"])] = "slow"
         try:
             for _ in range(ROUNDS):
                 self.clock.at += self.dice.between(0.05, 6)
@@ -100,6 +105,7 @@ class Run:
                 if not self.storm or self.dice.fault(0.3):
                     self._user()
                     self._accident()
+                self._trouble()
                 self.turn()
                 self.check_now()
             self._calm()
@@ -115,7 +121,8 @@ class Run:
             resources = {"nodes": random.randint(1, 3), "min_nodes": 1, "spare_nodes": random.randint(0, 1)} | self.storm_resources
             command = ["train", "250", random.choice(["elastic", "elastic", "sharded", "replicated"])]
             timeouts = {"start_s": 60, "shrink_s": random.choice([0, 5]), "replace_s": 30}
-            self.submit({"name": "storm", "framework": "plain", "command": command, "resources": resources, "timeouts": timeouts})
+            spec = {"name": "storm", "framework": "plain", "command": command, "resources": resources, "timeouts": timeouts}
+            self.submit(spec | {"restart": {"divergence": "roll_back"} if self.jobs else {}})
         for nodes in (cluster.down, cluster.draining):
             nodes -= {node for node in sorted(nodes) if self.dice.fault(0.1)}
             nodes |= {random.choice(cluster.node_ids)} if self.dice.fault(0.06) else set()
@@ -241,6 +248,43 @@ class Run:
             case "coordinator":
                 group.coordinator_dies(now, back_in=random.choice([1, 5, 60]), forgets=random.random() < 0.5)
 
+    def _trouble(self) -> None:
+        """Inject a fault of long runs. They have their own dice."""
+        random, now, storage = self.troubles.random, self.clock.now(), self.cluster.storage
+        groups = [group for _, group in sorted(self.cluster.groups.items()) if group.placed]
+        if not groups or not self.troubles.fault(0.1):
+            return
+        group = random.choice(groups)
+        match random.choice(TROUBLES):
+            case "cleaning":
+                for agent in random.sample(group.agents, random.randint(1, len(group.agents))):
+                    agent.gets_cleaned()
+            case "rise":
+                group.loss_rises()
+            case "leak":
+                group.leaks(now)
+            case "drift":
+                for position in range(len(group.agents)):
+                    group.bit_flips(position)
+            case "full":
+                storage.full ^= {group.spec.job_id}
+            case "change":
+                self._change(group.spec.job_id)
+            case "processes":  # all of KeepStep's
+                self.servers = [self.new_server(0), self.new_server(1)]
+                for key in sorted(self.cluster.groups):
+                    self.cluster.vanish(key)
+            case "power":  # and the storage is mounted late
+                self.cluster.vanish(group.key, keep_snapshots=False)
+                storage.away_until = now + 40
+
+    def _change(self, job_id: str) -> None:
+        try:
+            self.service.change(job_id, self.troubles.random.choice(CHANGES))
+        except Refused as refused:
+            if refused.code not in ("job_is_final", "job_is_cancelling"):
+                raise
+
     def _in_between(self) -> None:
         """While one pass waits for Ray: another reconciler makes a whole pass, or a user cancels."""
         if self.nested or not self.dice.faults:
@@ -298,6 +342,7 @@ class Run:
         self.cluster.down, self.cluster.unplugged, self.cluster.draining = set(), {}, set()
         self.cluster.silent_until = 0.0
         self.cluster.flaws.clear()
+        self.cluster.storage.full.clear()
         for clock in self.clocks:
             clock.skew = 0.0
         for group in self.cluster.groups.values():

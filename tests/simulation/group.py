@@ -9,11 +9,11 @@ from functools import partial
 
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.verification import Verification
-from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, SimAgent, SimRank, lacks_old_ranks
+from tests.simulation.agents import BUG, GLOO, LEADERLESS_S, LEAK, SimAgent, SimRank, lacks_old_ranks
 from tests.simulation.checkpoint_tasks import AWAY, SimTasks, Storage
 from tests.simulation.clock import Dice
 from tests.simulation.kept import is_one_history, uses_inheritance
-from workers.contract.agent_messages import CheckpointFound, FetchStatus, OutputsResult, StorageStatus
+from workers.contract.agent_messages import CheckpointFound, FetchStatus, LossRise, OutputsResult, StorageStatus
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import GroupReport, NodePlace
 from workers.coordinator.shell import KEEPERS, FollowsState, Shell, patience
@@ -41,6 +41,7 @@ from workers.policy.parity_groups import covered_members
 
 CHECKPOINT_EVERY = 20
 LATE_S = 6.0
+RISE_STEPS = 10  # until a high loss counts as lasting
 CRASH_AFTER = 6  # steps of a generation
 
 
@@ -213,9 +214,11 @@ class SimGroup:
             self.storage.nan_steps.setdefault(self.spec.job_id, self.ranks[0].step + 1)
 
     def _check_prune(self, urls: tuple[str, ...]) -> None:
-        good = [c.url for c in self.storage.found(self.spec.job_id) if not c.ruined]
-        if good and good[0] in urls:
-            self.violations.append(f"the last good state is never deleted: {good[0]}")
+        good = [c for c in self.storage.found(self.spec.job_id) if not c.ruined]
+        needed = good[:1]
+        if (rise := self.agents[-1].rise) and self.group.last_rise == (rise.generation, rise.bad_step):
+            needed += [c for c in good if c.step <= rise.good_step][:1]
+        self.violations += [f"the last good state is never deleted: {c.url}" for c in needed if c.url in urls]
 
     # coordinator
 
@@ -464,6 +467,17 @@ class SimGroup:
             rank.end(now, exit_code=1, error=BUG)
         else:
             rank.end(now, signal=9)
+
+    def leaks(self, now: float) -> None:
+        """A rank runs out of memory after it has gained a step."""
+        if self.ranks and all(rank.new_step_at for rank in self.ranks):
+            self.ranks[-1].end(now, exit_code=1, error=LEAK)
+
+    def loss_rises(self) -> None:
+        """Only the last node reports it, as in a pipeline."""
+        agent = self.agents[-1]
+        if agent.living and (step := agent.ranks[0].step) > agent.ranks[0].await_step + RISE_STEPS:
+            agent.rise = agent.rise or LossRise(agent.generation, "loss", step - RISE_STEPS, step, 0.1, 5.0)
 
     def bit_flips(self, position: int) -> None:
         if len(self.agents) > 1 and (agent := self.agents[position]).ranks:

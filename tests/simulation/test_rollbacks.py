@@ -41,6 +41,14 @@ def test_a_rollback_survives(run: Run, fault: str) -> None:
     assert [(each.good_step, each.is_done) for each in run.job(job_id).protection.rollbacks] == [(20, True)]
 
 
+def test_the_checker_finds_a_deleted_state_from_before_a_rise(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("workers.policy.divergence.keep_good", lambda group, step: group)
+    monkeypatch.setattr("workers.policy.checkpoint_retention.OLDER", (0, 0, 0))
+    training(run, nodes=1).loss_rises()
+    with pytest.raises(Violation, match="the last good state"):
+        until(run, lambda: False)
+
+
 def test_the_checker_finds_a_deleted_good_state(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.policy.restart.handle_divergence", lambda *_: None)
     group = training(run, nodes=1)
