@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from orchestrator.core.node_history import NodeHistory
+from workers.contract.messages import Incident
 
 
 class Remedy(StrEnum):
@@ -49,6 +50,7 @@ class SnapshotSite:
     nodes: tuple[str, ...]
     waits_since: float | None = None  # for these nodes; None unless the attempt was lost unsaved
     ready_nodes: int = 0  # the most that the cluster has had since then
+    incident: Incident | None = None  # a loss while the job left these nodes; the next restore shows what it has cost
 
     @property
     def is_kept(self) -> bool:
@@ -67,6 +69,7 @@ class Turn:
     trains_since: float | None = None  # on its current nodes
     lineup: tuple[int, int] = (0, 0)  # number and hash of those nodes
     stays_until: float | None = None  # it could not make room, and is not asked again before this
+    unable_to_save: tuple[float, float] | None = None  # the first and the last time that it has said so, without a long break
     held_since: float | None = None  # while it has a hold, but still runs
     retry_at: float | None = None  # it keeps losing attempts, and stays out of the queue until then
     revision: int = 0  # counts the changes of its spec and secrets, so that a running group gets each

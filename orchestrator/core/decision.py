@@ -21,11 +21,12 @@ _ENDED_BY_SERVER = (Reason.GROUP_LOST, Reason.RUN_TIMEOUT)
 class JobDecision:
     """A decision in progress. ``step`` returns the result. A message that quotes one of the ``reported_texts`` counts as the job's."""
 
-    def __init__(self, job: Job, attempt: Attempt | None, now: float, hold: Hold | None = None) -> None:
+    def __init__(self, job: Job, attempt: Attempt | None, now: float, hold: Hold | None = None, must_leave: bool = False) -> None:
         self._before = (_with(job, look_again_at=None), attempt)
         self.job = job
         self.now = now
         self.hold = hold
+        self.must_leave = must_leave  # another job gets its nodes, even if it cannot save
         self._attempt = attempt
         self.reported_texts = [attempt.message] if attempt and attempt.outcome and attempt.reason not in _ENDED_BY_SERVER else []
         self._deadlines: list[float] = []

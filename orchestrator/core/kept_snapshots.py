@@ -32,6 +32,7 @@ def tend_snapshots(step: JobStep, nodes: Sequence[Node] | None, now: float) -> J
     if site and site.is_kept and attempt.state is AttemptState.ENDED and nodes is not None:
         site = _while_waiting(site, nodes, now)
         if site is None:
+            job = replace(job, turn=replace(job.turn, site=None))
             text = f"the job has not run for {KEEP_S / 3600:g} h, so KeepStep freed its snapshots for other jobs; {continues_from(job)}"
             step = replace(step, events=(*step.events, Event(job.id, now, EventReason.STATE_UNUSABLE, text, attempt=attempt.number)))
     if site != before:
@@ -82,7 +83,7 @@ def _training_site(attempt: Attempt, known: SnapshotSite | None) -> SnapshotSite
 
 def _is_lost_unsaved(job: Job, attempt: Attempt) -> bool:
     is_ahead = (job.best_step or 0) > (job.stored_step or 0)
-    return attempt.outcome in (Outcome.LOST, None) and (is_ahead or attempt.reason in UNSEEN_ENDS)
+    return attempt.outcome is None or (attempt.outcome is Outcome.LOST and (is_ahead or attempt.reason in UNSEEN_ENDS))
 
 
 def _while_waiting(site: SnapshotSite, nodes: Sequence[Node], now: float) -> SnapshotSite | None:

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from typing import Any
 
 from keepstep.reasons import EventReason, Reason
 from orchestrator.core.absence import Missing
@@ -25,6 +26,7 @@ from orchestrator.core.lost_attempts import ON_PURPOSE, REQUEUED, gained, lose, 
 from orchestrator.core.missing_files import explained
 from orchestrator.core.model import Attempt, GroupView, Job, Presence
 from orchestrator.core.reports import learn, tell_problem
+from orchestrator.core.scheduling.turns import EXCUSED_S
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.unsaved_work import unsaved_remark
 from orchestrator.core.verification import WHY_PAUSED, give_up_verdicts
@@ -38,6 +40,7 @@ NEVER_ANSWERED_S = 10.0  # time to end for a group that never answered, which ha
 UNREACHABLE_S = 10.0  # shorter silences are not reported
 START_MARGIN_S = 60.0  # lets the coordinator report a slow start first
 FINISH_WITHIN_S = 3600.0  # more time for a held job that says that it only has to store its results
+OVERSTAYED = f"another job needs the room, and this one has been unable to save its state for {EXCUSED_S / 3600:g} h"
 
 # The job's state in each phase of its group, and the message if the coordinator gives none.
 STATE_OF_PHASE: dict[GroupPhase, tuple[JobState, Reason, str] | None] = {
@@ -79,10 +82,11 @@ def decide_job(
     roots: Roots,
     problem: str | None = None,
     hold: Hold | None = None,
+    must_leave: bool = False,
 ) -> JobStep:
     """Decide about one job. ``view``: required unless the attempt is ENDED or missing; ``removed``: whether the removal had finished before
     this observation; ``problem``: why the removal failed."""
-    d = JobDecision(job, attempt, now, hold)
+    d = JobDecision(job, attempt, now, hold, must_leave)
     if attempt is None or attempt.state is AttemptState.ENDED:
         without_group(d)
         return d.step()
@@ -206,7 +210,7 @@ def _cancel(d: JobDecision, seen: ObservedGroup) -> bool:
 
 def _suspending(d: JobDecision) -> bool:
     """Return whether the attempt is to be suspended or taken down, or already is. Cancel and the run limit come first."""
-    begun = d.attempt.reason in ON_PURPOSE
+    begun = d.attempt.reason in ON_PURPOSE or d.must_leave
     return d.job.desired is not Desired.CANCEL and d.attempt.reason != Reason.RUN_TIMEOUT and (begun or d.job.desired is Desired.SUSPEND)
 
 
@@ -228,7 +232,11 @@ def _ignores_hold(d: JobDecision) -> bool:
 
 
 def _why_suspending(d: JobDecision) -> Reason:
-    return Reason.TAKEN_DOWN if d.attempt.reason == Reason.TAKEN_DOWN and d.job.desired is Desired.RUN else Reason.SUSPEND_REQUESTED
+    if d.job.desired is not Desired.RUN:
+        return Reason.SUSPEND_REQUESTED
+    if d.attempt.reason in (Reason.TAKEN_DOWN, Reason.PREEMPTED):
+        return Reason(d.attempt.reason)
+    return Reason.PREEMPTED if d.must_leave else Reason.SUSPEND_REQUESTED
 
 
 def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
@@ -240,11 +248,13 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
         wanted = WHY_PAUSED
     if (reason := _why_suspending(d)) is Reason.TAKEN_DOWN:
         wanted = "`keepstep down` or an upgrade stops its cluster"
+    d.learn_attempt(reason=str(reason))
+    if reason is Reason.PREEMPTED:  # the job gets that reason once it is back in the queue
+        wanted, reason = OVERSTAYED, Reason.SUSPEND_REQUESTED
     if seen.report is not None and seen.report.waits_for_storage:
         d.job_is(d.job.state, Reason.STORAGE_UNAVAILABLE, f"{wanted}; {seen.report.message}")
     elif d.job.reason != Reason.STORAGE_UNAVAILABLE:  # it stays until the group has ended, see ``_outwaits_storage``
         d.job_is(d.job.state, reason, _ending_text(f"{wanted}; saving its state and ending its ranks", seen))
-    d.learn_attempt(reason=str(reason))
     if d.attempt.state is AttemptState.PLANNED and seen.presence is Presence.ABSENT:
         _remove(d, message="it had not started")
     else:
@@ -254,7 +264,7 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
 
 def _outwaits_storage(d: JobDecision) -> bool:
     """Return whether a suspend has no deadline, because the job had to wait for its storage. Limits of cost and time still apply."""
-    if d.job.suspended_by is not None:  # a job can fake an outage, and must not defy an operator
+    if d.job.suspended_by is not None or d.must_leave:  # a job can fake an outage, and must not defy an operator or the queue
         return False
     limit = run_limit(d.job)
     responds = d.job.unreachable_since is None or d.now - d.job.unreachable_since < FINAL_SAVE_S
@@ -382,7 +392,9 @@ def _end(d: JobDecision, seen: ObservedGroup, grace_s: float, save: bool, will_r
         d.look_again(d.now + left_s)
 
 
-def _remove(d: JobDecision, outcome: Outcome | None = None, **facts: object) -> None:
+def _remove(d: JobDecision, outcome: Outcome | None = None, **facts: Any) -> None:
+    if d.attempt.reason == facts.get("reason", d.attempt.reason) == Reason.PREEMPTED:  # by the server, so no report says why
+        facts["message"] = "; ".join(filter(None, (OVERSTAYED, facts.get("message"))))
     d.attempt_is(AttemptState.REMOVING, outcome=outcome, **{"ended_at": d.now, **facts})
     d.do(RemoveGroup(d.job.id, d.attempt.number))
 
@@ -444,4 +456,5 @@ def _settle(d: JobDecision) -> None:
         d.job_is(JobState.PENDING, Reason.RESUMED, f"waiting for nodes after `keepstep down`; {continues_from(job)}")
     else:
         relaunch(d)
-    d.learn(unreachable_since=None, saving=None, turn=replace(d.job.turn, claim=None, trains_since=None, stays_until=None, held_since=None))
+    turn = replace(d.job.turn, claim=None, trains_since=None, stays_until=None, held_since=None, unable_to_save=None)
+    d.learn(unreachable_since=None, saving=None, turn=turn)

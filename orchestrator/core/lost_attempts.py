@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import UTC, datetime
+from typing import Any
 
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason, Reason
@@ -123,9 +124,13 @@ def _last_step(d: JobDecision) -> int | None:
 def record_loss_while_leaving(d: JobDecision, report: GroupReport | None) -> None:
     """Record an incident if a lost node cost steps while the attempt ended on purpose. Without a ``report``, the whole group was lost.
 
-    It costs no budget, and has no recovery time, because the job was not to train on."""
+    It costs no budget, and has no recovery time, because the job was not to train on. The snapshots stay, in case the node returns."""
     gone = report.nodes.gone & (report.nodes.lineup or frozenset()) if report and report.nodes else frozenset()
-    if (report is not None and not gone) or d.job.open_incidents or not unsaved_steps(d.job, d.attempt):
+    if (report is not None and not gone) or not unsaved_steps(d.job, d.attempt):
+        return
+    if report is None or report.reason != Reason.TOO_FEW_NODES:  # the full job could not restore that state
+        _update_site(d, waits_since=d.now)
+    if d.job.open_incidents:
         return
     names = ", ".join(place.label for place in d.attempt.nodes if place.index in gone)
     reason, what = (Reason.NODE_LOST, f"node {names}") if gone else (Reason.GROUP_LOST, "the group")
@@ -133,5 +138,12 @@ def record_loss_while_leaving(d: JobDecision, report: GroupReport | None) -> Non
     if report is not None:  # else the next attempt may find the snapshots, or a checkpoint that was never reported
         incident = resumed(incident, d.job.stored_step or 0, Source.STORAGE if d.job.stored_step else Source.NONE)
     incident = replace(incident, recovered_at=d.now, at_least=len(gone) in (0, len(d.attempt.nodes)))
-    d.record(incidents=(mark_unverified(incident, "The job's events have the verification of its next start"),))
+    incident = mark_unverified(incident, "The job's events have the verification of its next start")
+    d.record(incidents=(incident,))
     d.tell(EventReason.FAILURE, incident.message)
+    _update_site(d, incident=incident)
+
+
+def _update_site(d: JobDecision, **facts: Any) -> None:
+    if (site := d.job.turn.site) is not None:
+        d.learn(turn=replace(d.job.turn, site=replace(site, **facts)))

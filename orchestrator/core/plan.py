@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from orchestrator.core import chains, lifecycle, without_group
 from orchestrator.core.actions import JobStep, Plan, RemoveGroup
+from orchestrator.core.claims import Remedy
 from orchestrator.core.grants import grant_nodes, with_claim_event
 from orchestrator.core.group_spec import Roots
 from orchestrator.core.holds import hold
@@ -19,6 +20,7 @@ from orchestrator.core.model import Job, World
 from orchestrator.core.pauses import watch_pause
 from orchestrator.core.scheduling.answers import Placement
 from orchestrator.core.scheduling.queue import Decided, decide_queue
+from orchestrator.core.scheduling.turns import has_overstayed
 from orchestrator.core.states import AttemptState, Desired, JobState
 
 
@@ -29,6 +31,7 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False) -> P
     steps: dict[str, JobStep] = {}
     broken: dict[str, str] = {}
     orphaned = {job_id for job_id, _ in world.orphaned_groups}
+    victims = _find_victims(world, now)
     for job in world.jobs:
         key = (job.id, job.attempt)
         if job.id in orphaned and key not in world.groups:  # wait until its stray group is removed
@@ -37,7 +40,8 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False) -> P
                 steps[job.id] = without_group.held_up(job, world.attempts.get(job.id), problem, now)
             continue
         try:
-            steps[job.id] = tend_snapshots(_decide(job, world, now, roots), world.nodes, now)
+            must_leave = key in victims and has_overstayed(job, now)
+            steps[job.id] = tend_snapshots(_decide(job, world, now, roots, must_leave), world.nodes, now)
         except Exception as error:
             broken[job.id] = f"KeepStep cannot decide what to do with this job and leaves it alone: {type(error).__name__}: {error}"
     waiting = [step.job for step in steps.values() if waits(step.job) and not step.changed]
@@ -66,7 +70,7 @@ def _add_bookings(steps: dict[str, JobStep], world: World, now: float, at_once: 
     return errors
 
 
-def _decide(job: Job, world: World, now: float, roots: Roots) -> JobStep:
+def _decide(job: Job, world: World, now: float, roots: Roots, must_leave: bool) -> JobStep:
     key, attempt = (job.id, job.attempt), world.attempts.get(job.id)
     if job.chain.awaits and job.state is JobState.PENDING and job.desired is Desired.RUN:
         return chains.follow(job, world.parents, now)
@@ -74,7 +78,13 @@ def _decide(job: Job, world: World, now: float, roots: Roots) -> JobStep:
     if waits(job) and not held and (attempt is None or attempt.state is AttemptState.ENDED) and without_group.run_limit(job) is None:
         return JobStep(job, attempt, changed=False)  # the rules would change nothing, and a queue may be long
     view, problem = world.groups.get(key), world.removal_problems.get(key)
-    return lifecycle.decide_job(job, attempt, view, key in world.removed, now, roots, problem, held)
+    return lifecycle.decide_job(job, attempt, view, key in world.removed, now, roots, problem, held, must_leave)
+
+
+def _find_victims(world: World, now: float) -> set[tuple[str, int]]:
+    """Return the attempts that saved claims want to end by now."""
+    claims = (claim for job in world.jobs if (claim := job.turn.claim) and claim.binds and claim.due_at <= now)
+    return {(one.job_id, one.attempt) for claim in claims for one in claim.evictions if one.remedy is Remedy.SUSPEND}
 
 
 def _after(world: World, steps: Mapping[str, JobStep], broken: Collection[str]) -> World:

@@ -76,6 +76,7 @@ def learn(d: JobDecision, report: GroupReport) -> None:
     d.learn(open_incidents=known_open(d.job.open_incidents, report.incidents))
     d.learn(turn=next_turn(d.job, d.attempt, report, d.now))
     _count_lost_steps(d, report)
+    _recount_loss_while_leaving(d, report)
     watch_nodes(d, report, has_new_stage=any(event.reason == EventReason.STAGE_STARTED for event in new_events))
     if report.started_at is not None:
         _close(d, report, report.started_at)
@@ -179,6 +180,14 @@ def _count_lost_steps(d: JobDecision, report: GroupReport) -> None:
     counted = known_open(counted, tuple(correct_outage(counted, first.last, d.job.created_at)))
     d.record(incidents=tuple(i for i in counted if i not in earlier))
     d.learn(open_incidents=known_open(d.job.open_incidents, counted))
+
+
+def _recount_loss_while_leaving(d: JobDecision, report: GroupReport) -> None:
+    site, first = d.job.turn.site, report.first_restore
+    if site and site.incident and first and site.incident.attempt < report.attempt:
+        if not any(i.attempt < report.attempt for i in d.job.open_incidents):  # else one of those counts the steps
+            d.record(incidents=(resumed(site.incident, first.step, first.source, first.newest_step),))
+        d.learn(turn=replace(d.job.turn, site=replace(site, incident=None)))
 
 
 def _close(d: JobDecision, report: GroupReport, recovered_at: float) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from keepstep.protocol.protection import ProtectionLevel
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Attempt, Job
 
@@ -15,7 +16,8 @@ def unsaved_steps(job: Job, attempt: Attempt) -> int:
 
 def _restores(job: Job, attempt: Attempt) -> bool:
     """Return whether the script calls ``run.restore``. Any other may have saved its state itself."""
-    return job.stored_step is not None or any(rank.restored is not None for rank in attempt.ranks)
+    has_snapshots = job.protection.report is not None and job.protection.report.level is ProtectionLevel.SNAPSHOTS
+    return has_snapshots or job.stored_step is not None or any(rank.restored is not None for rank in attempt.ranks)
 
 
 def with_lost_work(step: JobStep) -> JobStep:

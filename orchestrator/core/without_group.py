@@ -16,6 +16,7 @@ from orchestrator.core.lost_attempts import await_retry
 from orchestrator.core.model import Attempt, Job
 from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.states import AttemptState, Desired, JobState
+from orchestrator.core.unsaved_work import unsaved_remark
 
 
 def without_group(d: JobDecision) -> None:
@@ -27,7 +28,7 @@ def without_group(d: JobDecision) -> None:
     if d.job.desired is Desired.CANCEL:
         when = "while it was suspended" if suspended else "while it waited"
         when = f"at its rung, step {d.job.stop_at}; `keepstep retry {d.job.id}` continues it" if rests(d.job) else when
-        d.job_is(JobState.CANCELLED, Reason.CANCELLED, f"cancelled {when}", ended_at=d.now, suspended_at=None)
+        d.job_is(JobState.CANCELLED, Reason.CANCELLED, f"cancelled {when}{_describe_loss(d)}", ended_at=d.now, suspended_at=None)
     elif d.job.desired is Desired.SUSPEND:
         if not suspended:
             suspend(d, "suspended while it waited")
@@ -38,9 +39,17 @@ def without_group(d: JobDecision) -> None:
     elif suspended:
         resume(d, "resumed; waiting for nodes")
     elif limit is not None and d.now >= limit:
-        d.job_is(JobState.FAILED, Reason.RUN_TIMEOUT, run_timeout_text(d.job), ended_at=d.now)
+        d.job_is(JobState.FAILED, Reason.RUN_TIMEOUT, run_timeout_text(d.job) + _describe_loss(d), ended_at=d.now)
     else:
         await_retry(d)
+
+
+def _describe_loss(d: JobDecision) -> str:
+    """Say what a job loses by ending now. Only an attempt could save its kept snapshots."""
+    remark = unsaved_remark(d.job, d.attempt) if d.job.best_step is not None and d.job.attempt else ""
+    if d.job.turn.kept is None:
+        return remark
+    return f"; all steps after step {d.job.stored_step or 0} were only in the nodes' memory, and are lost{remark}"
 
 
 def place(job: Job, attempt: Attempt | None, placement: Placement, now: float, roots: Roots) -> JobStep:
@@ -124,10 +133,11 @@ def continues_from(job: Job) -> str:
     stored, best = job.stored_step, job.best_step
     if stored is None and best is None:
         return "KeepStep has saved no state, so the script continues from its own checkpoint or starts over"
+    unless = ", unless it gets back the nodes that keep its snapshots" if job.turn.kept else ""
     if stored is None:
-        return f"it has no checkpoint, so it will repeat its {best} steps"
+        return f"it has no checkpoint, so it will repeat its {best} steps{unless}"
     behind = max(0, (best or stored) - stored)
-    lost = f", {behind} step{'' if behind == 1 else 's'} behind its last one" if behind else ", its last step"
+    lost = f", {behind} step{'' if behind == 1 else 's'} behind its last one{unless}" if behind else ", its last step"
     return f"it continues from the checkpoint of step {stored}{lost}"
 
 

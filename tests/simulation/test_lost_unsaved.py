@@ -10,9 +10,10 @@ from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
 from tests.simulation.group import CHECKPOINT_EVERY, SimGroup
 from tests.simulation.scenarios import run as run
-from tests.simulation.scenarios import training, until
+from tests.simulation.scenarios import submit, training, until
 from workers.contract.agent_messages import Lineage
 from workers.policy import restoring
+from workers.policy.group import Stage
 
 pytestmark = pytest.mark.slow
 
@@ -122,3 +123,26 @@ def test_the_checker_finds_mixed_histories(run: Run, monkeypatch: pytest.MonkeyP
     lose_with_a_stale_node(run)
     with pytest.raises(Violation, match="one history"):
         resumed(run, 2)
+
+
+@pytest.mark.parametrize(("why", "cut"), [("suspend", 2), ("suspend", 3), ("preemption", 2)])
+def test_nodes_are_cut_off_while_the_job_leaves_them(why: str, cut: int) -> None:
+    run = Run(seed=1, nodes=3, cuts_off=True, rules=Rules(min_run_s=5.0))
+    run.dice.faults = False
+    group, job_id = training(run, "sharded", nodes=3), run.jobs[0]
+    if why == "suspend":
+        run.service.suspend(job_id)
+    else:
+        submit(run, nodes=3, priority=90)
+    until(run, lambda: group.group.end or group.group.stage is Stage.SAVING)
+    step = group.ranks[0].step
+    run.cluster.unplugged = {agent.node_id: run.clock.now() for agent in group.agents[-cut:]}
+    until(run, lambda: run.job(job_id).state in (JobState.SUSPENDED, JobState.PENDING))
+    run.cluster.down, run.cluster.unplugged = set(), {}
+    if why == "suspend":
+        run.service.resume(job_id)
+    else:
+        run.service.cancel(run.jobs[1])
+    assert resumed(run, 2) == ("memory", step)
+    assert not any(incident.lost_steps for incident in run.store.incidents(job_id, 10, None)[0])
+    run.engine.dispose()

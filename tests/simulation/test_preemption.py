@@ -265,3 +265,28 @@ def test_a_measured_switch_lengthens_the_minimum_run_and_a_victim_keeps_its_age(
     submit(run, nodes=2)
     until(run, lambda: f"behind {run.jobs[0]}" in job(run, 2).message)
     assert job(run, 0).created_at == created_at
+
+
+@pytest.mark.parametrize("meanwhile", ["trains", "waits", "is suspended"])
+def test_a_job_without_storage_makes_room_in_the_end(run: Run, monkeypatch: pytest.MonkeyPatch, meanwhile: str) -> None:
+    for name, seconds in {"scheduling.turns.EXCUSED_S": 25, "scheduling.turns.REFUSED_S": 15, "lifecycle.FINAL_SAVE_S": 1}.items():
+        monkeypatch.setattr(f"orchestrator.core.{name}", seconds)
+    group, began = training(run, nodes=2), run.clock.now()
+    run.cluster.storage.away_until = began + 3600
+    if meanwhile == "waits":
+        group.rank_fails("bug", began)
+    elif meanwhile == "is suspended":
+        run.service.suspend(run.jobs[0])
+    submit(run, nodes=2, priority=90)
+    until(run, lambda: run.clock.now() > began + 24)
+    assert (group.group.end is None) == (meanwhile != "is suspended")
+    until(run, lambda: job(run, 1).attempt)
+    (text,) = messages(run, 0, "Suspended" if meanwhile == "is suspended" else "Preempted")
+    assert "keep its snapshots" in text
+    assert ("unable to save its state for 2 h" in text) == (meanwhile != "is suspended")
+    step, run.cluster.storage.away_until = job(run, 0).best_step, 0.0
+    run.service.cancel(run.jobs[1])
+    if meanwhile == "is suspended":
+        run.service.resume(run.jobs[0])
+    until(run, lambda: job(run, 0).state is JobState.RUNNING)
+    assert (run.cluster.groups[run.jobs[0], 2].group.restore.reached_step, job(run, 0).failures) == (step, ())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from keepstep.reasons import Reason
@@ -12,9 +13,11 @@ from orchestrator.core.model import Attempt, Job, Node, Wish, World
 from orchestrator.core.node_labels import GPU_TYPE, Labels, label
 from orchestrator.core.resources import need_per_node
 from orchestrator.core.scheduling.contenders import Holder, Request, Rules
+from orchestrator.core.scheduling.turns import cannot_save, has_overstayed
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.without_group import run_limit, waiting_since
 from workers.contract.messages import VACATES_SINCE, NodePlace, NodeReport, Outcome
+from workers.policy.final_checkpoint import FINAL_SAVE_S
 
 Nodes = Mapping[str, Node]  # by id
 
@@ -103,9 +106,9 @@ def holder(job: Job, attempt: Attempt, world: World, nodes: Nodes, now: float) -
     lacks_storage = job.reason == Reason.STORAGE_UNAVAILABLE  # that may last, so no other job should wait for these nodes
     is_stuck = lacks_storage or job.unreachable_since is not None or job.reason == Reason.NOT_REMOVED
     trains = job.state is JobState.RUNNING and job.desired is Desired.RUN and turn.trains_since is not None and not attempt.all_left
-    refused, switch_s = lacks_storage or (turn.stays_until or 0.0) > now, turn.save_s + turn.restore_s
+    refused, switch_s = cannot_save(job, now), turn.save_s + turn.restore_s
     moves = bool(attempt.ranks) and all(rank.restored_at for rank in attempt.ranks if not rank.serves)
-    return Holder(
+    found = Holder(
         **_standing(job, world.rules, job.waits.queued_s, now),
         need=need_per_node(job.spec.resources),
         nodes=tuple(place.node_id for place in held if place.index not in gone),
@@ -123,6 +126,9 @@ def holder(job: Job, attempt: Attempt, world: World, nodes: Nodes, now: float) -
         fewest=job.spec.resources.min_nodes if turn.elastic else None,
         ends_at=expected_end(job, now) or math.inf,
     )
+    if has_overstayed(job, now):  # it may lose steps, so it is the dearest victim
+        return replace(found, stays=False, refused=False, protected_until=0.0, switch_s=switch_s + FINAL_SAVE_S, moves=False, fewest=None)
+    return found
 
 
 def _standing(job: Job, rules: Rules, waited_s: float, now: float) -> dict[str, Any]:

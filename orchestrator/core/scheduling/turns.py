@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.reasons import WARNINGS, Affects
+from keepstep.reasons import WARNINGS, Affects, Reason
 from orchestrator.core.claims import Turn
 from orchestrator.core.model import Attempt, Job
 from workers.contract.messages import GroupPhase, GroupReport
 
 REFUSED_S = 1800.0  # a job that could not save is left alone for this long
 HELD_REFUSED_S = 60.0  # or for this long if it has a hold
+EXCUSED_S = 2 * 3600.0  # then it is preempted anyway, because a job can fake an outage of its storage
+BREAK_S = 2 * REFUSED_S  # without such trouble, before that time starts again
 
 
 def asks_again_at(turn: Turn) -> float:
@@ -18,9 +20,30 @@ def asks_again_at(turn: Turn) -> float:
     return (turn.stays_until or 0.0) - (0.0 if turn.held_since is None else REFUSED_S - HELD_REFUSED_S)
 
 
+def cannot_save(job: Job, now: float) -> bool:
+    """Return whether the job waits for its storage, or has recently failed to make room."""
+    return job.reason == Reason.STORAGE_UNAVAILABLE or (job.turn.stays_until or 0.0) > now
+
+
+def has_overstayed(job: Job, now: float) -> bool:
+    """Return whether the job has to make room although it cannot save."""
+    if job.turn.unable_to_save is None or not cannot_save(job, now):
+        return False
+    first, last = job.turn.unable_to_save
+    return (now if job.reason == Reason.STORAGE_UNAVAILABLE else last) - first > EXCUSED_S
+
+
+def _track_inability(job: Job, report: GroupReport, now: float) -> tuple[float, float] | None:
+    """A checkpoint in between does not end it, because a job could let only the final one fail."""
+    known, has_waited = job.turn.unable_to_save, job.reason == Reason.STORAGE_UNAVAILABLE
+    if not (has_waited or report.waits_for_storage or (report.nodes and report.nodes.refusal)):
+        return known
+    return (known[0] if known and (has_waited or now - known[1] < BREAK_S) else now), now
+
+
 def next_turn(job: Job, attempt: Attempt, report: GroupReport, now: float) -> Turn:
     """Return the job's ``turn`` after a report. Job and attempt know that report already."""
-    turn = job.turn
+    turn = replace(job.turn, unable_to_save=_track_inability(job, report, now))
     if any(WARNINGS.get(event.reason) is Affects.EVERY_RESUME for event in report.events):
         turn = replace(turn, can_resume=False)
     if report.checkpoints:

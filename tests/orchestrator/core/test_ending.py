@@ -8,9 +8,11 @@ from typing import Any
 import pytest
 
 from orchestrator.core.actions import EndGroup
+from orchestrator.core.claims import Turn
 from orchestrator.core.lifecycle import END_MARGIN_S, NEVER_ANSWERED_S
 from orchestrator.core.model import World
 from orchestrator.core.scheduling.requests import holder
+from orchestrator.core.scheduling.turns import BREAK_S, EXCUSED_S, has_overstayed
 from orchestrator.core.states import AttemptState as A
 from orchestrator.core.states import Desired
 from orchestrator.core.states import JobState as S
@@ -167,3 +169,18 @@ def test_the_scheduler_does_not_count_on_a_job_that_waits_for_storage(state: A) 
     waits = replace(running(), reason="StorageUnavailable")
     held = holder(waits, attempt(state), World((waits,), {}, {}, nodes=None), {}, NOW)
     assert (held.leaving, held.refused) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("reason", "first_s", "last_s", "waits", "must_leave"),
+    [
+        pytest.param("StorageUnavailable", EXCUSED_S - 1, 1, True, False, id="not yet"),
+        pytest.param("StorageUnavailable", EXCUSED_S + 1, EXCUSED_S, True, True, id="one long wait"),
+        pytest.param("StorageUnavailable", EXCUSED_S + 1, 1, False, False, id="the storage is back"),
+        pytest.param("Training", EXCUSED_S + 1, BREAK_S - 1, True, True, id="again and again"),
+        pytest.param("Training", EXCUSED_S + 1, BREAK_S, True, False, id="a new outage"),
+    ],
+)
+def test_how_long_an_outage_keeps_other_jobs_out(reason: str, first_s: float, last_s: float, waits: bool, must_leave: bool) -> None:
+    before = replace(running(), reason=reason, turn=Turn(unable_to_save=(NOW - first_s, NOW - last_s)))
+    assert has_overstayed(look(before, attempt(), seen(waits_for_storage=waits)).job, NOW) is must_leave

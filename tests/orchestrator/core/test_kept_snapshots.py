@@ -43,6 +43,7 @@ ENDS = {
     "it may have trained on unseen": (owner(SITE, checkpoint_step=40), Outcome.LOST, "GroupLost", True),
     "it never took snapshots": (owner(None), Outcome.LOST, "GroupLost", False),
     "it vanished during a suspend": (owner(SITE), None, "SuspendRequested", True),
+    "and may have trained on": (owner(SITE, checkpoint_step=40), None, "SuspendRequested", True),
     "suspended": (owner(SITE), Outcome.STOPPED, "SuspendRequested", False),
     "suspended before it used them": (owner(KEPT), Outcome.STOPPED, "SuspendRequested", True),
     "cancelled": (owner(KEPT, desired=Desired.CANCEL), Outcome.LOST, "GroupLost", False),
@@ -95,3 +96,13 @@ def test_an_only_node_is_awaited_as_long_as_its_unsaved_steps_took(reason: str, 
     given = replace(owner(site, checkpoint_step=saved, pace=Pace(progress, progress)), spec=spec())
     (step,) = plan(World((given,), {ID: replace(LOST, reason=reason)}, {}, rejoined("abc")), NOW, ROOTS).steps
     assert step.job.state is (JobState.PENDING if waits else JobState.STARTING)
+
+
+@pytest.mark.parametrize("state", [JobState.PENDING, JobState.SUSPENDED, None], ids=["waiting", "suspended", "its time is over"])
+@pytest.mark.parametrize("site", [KEPT, None])
+def test_a_job_that_ends_while_it_waits_says_what_is_lost(state: JobState | None, site: SnapshotSite | None) -> None:
+    late = replace(owner(site), spec=spec(timeouts={"run_hours": 1}), started_at=NOW - 3600)
+    given = replace(owner(site, state, desired=Desired.CANCEL) if state else late, checkpoint_step=30)
+    text = message((given,), "abcd")
+    assert text.endswith("its newest checkpoint has step 30, so a retry repeats 10 steps")
+    assert ("all steps after step 30 were only in the nodes' memory" in text) == (site is KEPT)
