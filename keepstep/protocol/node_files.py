@@ -167,8 +167,19 @@ def read_rank_json(file: Path, kind: Any) -> Any:
     return sanitize(kind, parse_json(read_rank_file(file), "the file"), "the file")[0]
 
 
+def open_own(file: Path | str, flags: int) -> int:
+    """Like ``os.open``, but refuse a link or another user's file: after a cleaning, that user can take our folder's name."""
+    opened = os.open(file, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+    if os.fstat(opened).st_uid != os.geteuid():
+        os.close(opened)
+        raise PermissionError(f"{file} belongs to another user")
+    return opened
+
+
 def write_whole(file: Path, data: bytes) -> None:
     """Replace a file so that readers see the old or the new content. The file must have only one writer. Raises OSError."""
     fresh = file.with_suffix(".new")
-    fresh.write_bytes(data)
+    fresh.unlink(missing_ok=True)
+    with open(fresh, "xb") as opened:  # so that it follows no planted link
+        opened.write(data)
     fresh.replace(file)

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.node_files import NodeFiles, open_own, write_whole
 from keepstep.protocol.notes import leave_note
 from keepstep.rank.connections import ESTABLISHED, Address, End, end_of, find_socket, is_listening, is_own_address, own_sockets, tcp_sockets
 from keepstep.reasons import EventReason
@@ -44,7 +44,8 @@ def stranger(shm: Path, local: End, remote: End) -> str | None:
 def _is_trusted(shm: Path, address: Address, is_local: bool) -> bool:
     """A whole network admits no user of this machine. Only an entry for this very address does, as a local proxy needs."""
     try:
-        hosts, _, networks = NodeFiles(shm).trusted().read_text().partition("\n")
+        with open(NodeFiles(shm).trusted(), opener=open_own) as file:
+            hosts, _, networks = file.read().partition("\n")
     except OSError:
         return False
     if f" {address} " in hosts:

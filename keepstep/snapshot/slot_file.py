@@ -12,6 +12,7 @@ from typing import Any
 
 import xxhash
 
+from keepstep.protocol.node_files import open_own
 from keepstep.snapshot.copying import Copier
 from keepstep.snapshot.download import PageLock
 from keepstep.snapshot.plan import Plan
@@ -102,7 +103,7 @@ class SlotFile:
 
     def _map(self, size: int) -> bool:
         self._page_lock, self._plan, self._copiers, self.memory = None, None, None, None  # releases the old mapping
-        fd = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
+        fd = open_own(self.path, os.O_RDWR | os.O_CREAT)
         try:
             before = os.fstat(fd).st_size
             self.capacity = max(before, pages(size))

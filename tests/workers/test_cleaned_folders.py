@@ -8,16 +8,18 @@ import os
 import shutil
 import signal
 from collections.abc import Awaitable, Callable
+from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pytest
 
-from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.report import Source
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.metric_buffer import GROWTH, MetricBuffer
+from keepstep.rank.strangers import _is_trusted, trust
 from keepstep.reasons import EventReason
 from keepstep.snapshot import slot_file, writer
 from keepstep.snapshot.slots import holdings
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
 
 WAIT_S = 90.0
 CLEANED = EventReason.FOLDERS_CLEANED
+STRANGER = 61234
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root to act as another user")
 SCRIPT = """
 import time
 import numpy as np
@@ -197,3 +201,35 @@ def test_a_status_does_not_grow_with_restarts(tmp_path: Path, monkeypatch: pytes
         assert messages(group, EventReason.SNAPSHOTS_DEGRADED) + messages(group, EventReason.VARIABLE_IGNORED) == list("01234")
 
     run(tmp_path, monkeypatch, story)
+
+
+@as_root
+def test_files_that_a_stranger_has_planted_are_neither_believed_nor_filled(tmp_path: Path) -> None:
+    files = NodeFiles(tmp_path)
+    trust(tmp_path, ["127.0.0.1"], "")
+    assert _is_trusted(tmp_path, ip_address("127.0.0.1"), is_local=True)
+    for file in (files.trusted(), files.snapshot(0, 0)):
+        file.touch()
+        os.chown(file, STRANGER, STRANGER)
+    assert not _is_trusted(tmp_path, ip_address("127.0.0.1"), is_local=True)
+    with pytest.raises(PermissionError):
+        slot_file.SlotFile(files.snapshot(0, 0))._map(100)
+    (tmp_path / "group.new").symlink_to(tmp_path / "victim")
+    write_whole(files.coordinator_state(), b"state")
+    assert not (tmp_path / "victim").exists()
+
+
+@as_root
+@pytest.mark.slow
+def test_a_job_leaves_a_folder_that_a_stranger_has_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("workers.agent.supervisor", "workers.system.processes"):
+        monkeypatch.setattr(f"{module}.SHM", tmp_path / "shm")
+
+    async def story(group: Group) -> None:
+        os.chown(tmp_path / "shm", STRANGER, STRANGER)  # so its snapshots are perfect forgeries
+        await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, WAIT_S)
+        ended = group.coordinator.group
+        assert (ended.outcome, ended.checkpoints) == ("LOST", ())
+        assert f"belongs to user {STRANGER}" in ended.message
+
+    run(tmp_path / "storage", monkeypatch, story)

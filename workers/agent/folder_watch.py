@@ -14,8 +14,10 @@ from pathlib import Path
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.reasons import EventReason
 from workers.agent.ranks import Ranks
+from workers.checkpoint.storage import local_path
 from workers.policy.group import ONE_CLEANING_S
 from workers.system.held_folders import HeldFolders
+from workers.system.private_files import make_private
 from workers.system.processes import LINKS, USERS_TMP
 from workers.system.unix_users import own
 
@@ -36,6 +38,24 @@ class FolderWatch:
     def hold(self) -> None:
         shm, tmp = self._ranks.shm, self._ranks.tmp
         self.held.hold(shm, shm.parent, tmp, tmp.parent, own(USERS_TMP), own(LINKS))
+
+    def claim_roots(self) -> None:
+        """Make sure that the job's folders in /dev/shm and /tmp are ours. Raises OSError; PermissionError if another user has one."""
+        ranks = self._ranks
+        make_private(ranks.shm.parent)
+        make_private(ranks.tmp.parent)
+        if not ranks.storage.is_local:
+            make_private(ranks.logs.parent)
+        if any(local_path(given.url) is None for given in ranks.spec.inputs):
+            make_private(own(LINKS))
+
+    async def guard_roots(self) -> None:
+        """End the ranks before they use files of another user. The next start of the launcher then fails, and names the folder."""
+        with contextlib.suppress(OSError):
+            try:
+                self.claim_roots()
+            except PermissionError:
+                await self._ranks.kill_launcher()
 
     def find_cleaned(self, *expected: Path) -> Path | None:
         """Return a folder that is gone, or that lacks files. ``expected``: files in shared memory, besides the ranks' own."""

@@ -27,6 +27,7 @@ from workers.files.mirror import Mirror
 from workers.files.outputs import BadOutput, list_outputs, store_outputs
 from workers.files.script_files import SCRIPT_TOPS, show_names
 from workers.files.tree import Changed, Tick
+from workers.policy.lost_nodes import FILES_LOST
 from workers.system.background import start_thread
 from workers.system.processes import group_processes, inodes_being_written
 
@@ -241,6 +242,8 @@ class JobFiles:
         """A node that ran the last generation has its own files, so it may restart without storage. Any other one must wait."""
         has_run = bool(self._ranks.reports()) and self._ranks.generation == generation - 1
         try:
+            if self._ranks.spec.inherits and generation == self._ranks.spec.first_generation and mirror.is_new:
+                self._say(FILES_LOST, EventReason.WORK_SKIPPED)
             await self._watched(partial(mirror.begin, (self._attempt, generation)), STALL_S if has_run else PATIENT_STALL_S)
         except Exception as error:
             then = "its ranks restart with the files that it has" if has_run else "its ranks wait for them"

@@ -20,6 +20,7 @@ from workers.state.copies import copies, keep_own, set_aside
 from workers.state.parity_file import held_parity
 from workers.state.replica_samples import ReplicaSamples
 from workers.state.sketches import list_sketches
+from workers.system.private_files import is_own_folder
 
 SMALL = 16 << 20  # bytes of a snapshot that takes no longer to verify than an order takes to arrive
 
@@ -50,13 +51,18 @@ class SnapshotSurvey:
 
     def read_pins(self) -> bool:
         """Read which snapshots are pinned. Returns whether that has changed."""
-        before, self.pinned = self.pinned, {r: s for r, s in pinned_steps(self.shm, self.ranks).items() if s is not None}
+        pins = pinned_steps(self.shm, self.ranks) if is_own_folder(self.shm.parent) else {}
+        before, self.pinned = self.pinned, {rank: step for rank, step in pins.items() if step is not None}
         return self.pinned != before
 
     async def take(self, generation: int, saving: int | None, received: Sequence[tuple[Header, bytes]]) -> None:
         """List the snapshots that ``generation`` left. Removes pins, except those of the step that is being saved.
 
         ``received``: the content of the inbox, which becomes copies."""
+        if not is_own_folder(self.shm.parent):  # after a cleaning, another user may have planted snapshots
+            self.clear()
+            self.pinned, self.generation = {}, generation
+            return
         found = await asyncio.to_thread(self._sort, received)
         for holding in found:
             if holding.pinned and holding.step != saving:

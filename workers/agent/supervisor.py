@@ -256,6 +256,8 @@ class Supervisor:
                     if rounds:
                         rounds.recreate_files()
                     await self.folders.finish_repair(cleaned)
+            if self.ranks.launcher_lives:
+                await self.folders.guard_roots()
             await asyncio.sleep(FOLDER_POLL_S)
 
     async def _watch_ports(self) -> None:
@@ -318,6 +320,7 @@ class Supervisor:
         """Create the node's folders again if someone has cleaned /dev/shm or /tmp. Raises RuntimeError after ``close``."""
         if self._closed:
             raise RuntimeError("this agent is closed and starts nothing any more")
+        self.folders.claim_roots()
         make_folders(self.mark)
 
     def _trust(self, hosts: Sequence[str]) -> None:

@@ -191,6 +191,7 @@ class LossRise:
     bad_step: int
     old: float
     new: float
+    is_from_history: bool = False  # an earlier generation has proved it, and perhaps reported it
 
 
 @dataclass(frozen=True)

@@ -50,6 +50,11 @@ class Mirror:
     def __init__(self, home: Path, storage_url: str, say: Callable[[str], None]) -> None:
         self._root, self._url, self._say = LocalFolder(home, home), storage_url, say
 
+    @property
+    def is_new(self) -> bool:
+        """Whether no rank has run in these folders."""
+        return self._root.size(STATE) is None
+
     def begin(self, generation: Generation, tick: Tick) -> None:
         """Bring the folders up to date before ``generation`` starts. Raises StateError too."""
         with self._locked() as state:
@@ -62,7 +67,7 @@ class Mirror:
     def push(self, generation: Generation | None, tick: Tick, writing: Writing = tuple, killed: bool = False) -> list[str]:
         """Copy what has changed to storage, and return the paths that are still being written. ``generation``: the one that wrote
         them; None: the last that began here. ``killed``: its ranks did not all exit with code 0."""
-        if self._root.size(STATE) is None:  # no rank has run here
+        if self.is_new:
             return []
         with self._locked() as state:
             return self._push(state, state.generation if generation is None else generation, tick, writing, killed)
@@ -187,7 +192,7 @@ class Mirror:
     def _locked(self) -> Iterator[_State]:
         with self._root.open("mirror.lock", "ab") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            if self._root.size(STATE) is None:  # all files so far come from the bundle
+            if self.is_new:  # all files so far come from the bundle
                 files, _ = self._scan()
                 self._save(_State(stamps={path: stamp(info) for path, info in files.items()}))
             yield _STATE.validate_json(b"".join(self._root.read(STATE)))

@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -35,7 +36,7 @@ from keepstep.rank.metric_buffer import (
 from workers.contract.agent_messages import LossRise
 from workers.metrics.history import History
 from workers.metrics.jumps import STAGE, is_loss
-from workers.metrics.resume_check import ResumeCheck, read_around
+from workers.metrics.resume_check import PAST_STEPS, ResumeCheck, read_around
 from workers.metrics.rises import MAX_LOSSES, RiseWatch
 from workers.metrics.segment import LATEST, MAX_POINTS
 from workers.metrics.series import Series, between, from_values
@@ -198,11 +199,13 @@ class MetricRecorder:
         return full
 
     def _begin_watch(self, generation: int, is_last_rank: bool, names: set[str], first_step: int) -> RiseWatch:
-        """Return a watch that knows the losses from before a restart."""
+        """Return a watch that knows the losses from before a restart. Report their rise, because its alarm may have been lost."""
         watch, history = RiseWatch(generation), History(self._url, (self._attempt, generation), is_last_rank)
         if first_step > 1 and (starts := history.starts()):
             earlier = read_around(history, names, min(starts.values()), first_step - 1)
-            watch.add({name: between(series, 0, first_step - 1) for name, series in earlier.items()})
+            for last in (first_step - PAST_STEPS // 2, first_step - 1):  # an older rise may only be the gap in what we have read
+                rise = watch.add({name: between(series, 0, last) for name, series in earlier.items()})
+            self.rise = replace(rise, is_from_history=True) if rise else self.rise
         return watch
 
 

@@ -10,7 +10,7 @@ from workers.contract.messages import FailureClass, RankReport
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.group import Group, Observation, Stage, Turn
-from workers.policy.rollback import abandon, has_tried, keep_good, roll_back, stop_ruined
+from workers.policy.rollback import NEAR_STEPS, abandon, has_tried, keep_good, roll_back, stop_ruined
 from workers.policy.verdict import Verdict, judge
 
 _MAY_RESTART = (Stage.TRAINING, Stage.FINISHING)
@@ -35,7 +35,7 @@ def handle_divergence(group: Group, seen: Observation, now: float) -> Turn | Non
     if nan and group.nan_generation != group.generation:
         return None if _saves_good_state(group, seen, nan.step - nan.lag) else _handle_nan(group, nan, now)
     for rise in (agent.status.rise for agent in seen.agents if agent.status):
-        if rise and rise.generation > abandoned and (rise.generation, rise.good_step) > group.last_rise:
+        if rise and rise.generation > abandoned and (rise.generation, rise.good_step) > group.last_rise and not _had_alarm(group, rise):
             return _handle_rise(group, rise, now)
     return None
 
@@ -103,6 +103,12 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Turn:
         return stop_ruined(group, now, verdict, nan.step - 1, Reason.NON_FINITE, why)
     text = f"{nan.evidence}. KeepStep goes back to an earlier checkpoint and tries once more. If the NaN returns, the job stops"
     return roll_back(group.say(now, EventReason.DIVERGED, text, nan.rank), now, verdict, good_step, nan.step)
+
+
+def _had_alarm(group: Group, rise: LossRise) -> bool:
+    """Only a job with snapshots remembers the alarms of earlier attempts."""
+    is_known = any(step >= rise.good_step - NEAR_STEPS for step in group.protection.good_steps)
+    return rise.is_from_history and (is_known or not _has_snapshots(group))
 
 
 def _handle_rise(group: Group, rise: LossRise, now: float) -> Turn:

@@ -18,6 +18,10 @@ RANKS_END_S = 25.0
 UNHEARD_S = 1.5  # after a heartbeat was due
 FENCE_MARGIN_S = 1.0  # for the other end of a link to notice the break and end its ranks
 SPLIT_S = 10.0  # if two nodes respond but cannot reach each other for this long, one of them is replaced
+FILES_LOST = (
+    "the job has lost a node's working directory. Files that the script wrote there after the last upload to the object store are gone, "
+    "usually those of a few seconds. The script may not write them again, so check its results"
+)
 
 
 @dataclass(frozen=True)

@@ -29,7 +29,7 @@ from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, R
 from workers.policy.incidents import amend, new_incident, put
 from workers.policy.lineup import Lineup, best_lineup, shun, sizes
 from workers.policy.locating import without_storage
-from workers.policy.lost_nodes import losses
+from workers.policy.lost_nodes import FILES_LOST, losses
 from workers.policy.vacating import at_rung, lacks_snapshot_memory, refuse_early, started_small, too_few_nodes
 from workers.policy.verdict import Verdict
 
@@ -153,6 +153,8 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
         incident = group.recovery.incident
         faults = [fault for fault in _faults(group, out) if fault not in incident.message]  # the monitor may be slower than a rank's crash
         group = amend(group, action=action, action_reason=text, hint="; ".join(filter(None, (incident.hint, *faults))))
+    if roster.lost and group.may_hold_state and "://" in group.spec.storage_url.removeprefix("file://"):
+        group = group.say(now, EventReason.WORK_SKIPPED, FILES_LOST)
     group = group.with_roster(
         spares=tuple(spare for spare in roster.spares if spare.place not in new),
         leaving=(*roster.leaving, *(place for place in out if place.index not in roster.lost)),

@@ -27,6 +27,7 @@ from workers.agent import job_files, working_dir
 from workers.agent.actor import Agent
 from workers.checkpoint.storage import RemoteFolder, Untrusted, open_folder
 from workers.contract.messages import Outcome
+from workers.contract.orders import PrepareFiles
 from workers.files.index import files_folder
 from workers.files.mirror import Mirror
 from workers.logs import remote
@@ -244,3 +245,24 @@ def test_a_file_that_grows_after_it_was_listed_is_read_only_up_to_the_limit(s3_u
     (listed,) = folder.files()
     folder.write("log", [b"abcdef"])
     assert folder.read_at_once(listed, 3) == b"abc"
+
+
+@pytest.mark.parametrize(("inherits", "has_files", "warns"), [((1, 0), False, True), ((1, 0), True, False), (None, False, False)])
+def test_an_attempt_warns_if_a_lost_one_left_no_files_here(
+    tmp_path: Path, s3_url: str, monkeypatch: pytest.MonkeyPatch, inherits: tuple[int, int] | None, has_files: bool, warns: bool
+) -> None:
+    given = led_spec(tmp_path, 1, storage_url=s3_url, attempt=2, first_generation=1, inherits=inherits)
+    monkeypatch.setattr(working_dir, "USERS_TMP", tmp_path)
+    if has_files:
+        Node(tmp_path / given.job_id, s3_url)
+
+    async def run() -> list[str]:
+        agent = Agent(given, given.nodes[0], "127.0.0.1", False, NO_SECRETS, "tests")
+        try:
+            await agent._tasks[0]  # its working directory
+            await agent.files.prepare(PrepareFiles(1, has_state=True), 60)
+            return [reason for _, reason, _ in agent.ranks.notes]
+        finally:
+            await agent._close()
+
+    assert ("WorkSkipped" in asyncio.run(run())) is warns

@@ -50,6 +50,15 @@ def test_a_restart_does_not_hide_a_rise(node: Node) -> None:
     assert (node.recorder.rise.generation, node.recorder.rise.good_step) == (2, 129)
 
 
+def test_a_rise_that_a_lost_attempt_had_proved_is_found_again(node: Node) -> None:
+    node.train(range(1, 301), lambda step: {"loss": FALLS[step - 1] if step <= 130 else 50})
+    node.recorder.flush()
+    heir = Node(node.shm.with_name("next"), node.storage, attempt=2)
+    heir.train([301], lambda step: {"loss": 50})
+    heir.recorder.flush()
+    assert (heir.recorder.rise.good_step, heir.recorder.rise.is_from_history) == (129, True)
+
+
 def train_gan(chance: np.random.Generator) -> Reports:
     """An affine generator against a discriminator with radial features."""
     mean, scale, centers, weights = 0.0, 1.0, np.linspace(-4, 8, 25), np.zeros(25)

@@ -98,6 +98,12 @@ def test_a_rise_is_reported_once_and_rolls_back_only_on_request(before: Group, r
     assert said(decide_group(decision.group, seen, NOW)).count("Diverged") == 1
 
 
+@pytest.mark.parametrize(("alarms", "reason"), [((), "RollingBack"), ((20,), "RollingBack"), ((498,), "Training")])
+def test_a_rise_from_before_the_restart_counts_unless_it_had_its_alarm(alarms: tuple[int, ...], reason: str) -> None:
+    seen = look(*(status(n, rank(n), rise=LossRise(GENERATION, "loss", 500, 600, 0.5, 90, is_from_history=True)) for n in (0, 1)))
+    assert decide_group(ASKS.with_protection(good_steps=alarms), seen, NOW).reason == reason
+
+
 @pytest.mark.parametrize(("finite_step", "words"), [(37, "since step 38"), (30, "steps 31 to 38"), (None, "steps 1 to 38")])
 def test_the_message_names_all_steps_since_the_last_sound_sample(finite_step: int | None, words: str) -> None:
     assert words in decide_group(tried("non_finite"), ranks_seen(rank(0), replace(NAN, finite_step=finite_step)), NOW).group.message

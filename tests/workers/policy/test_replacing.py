@@ -271,3 +271,11 @@ def test_an_unwanted_node(spares: tuple[int, ...], changes: dict[str, Any], doub
 def test_a_job_that_stands_still_tries_a_shunned_node_again(waited_s: float, shunned: set[str]) -> None:
     roster = {"lost": frozenset({1}), "short_since": NOW - 100, "shunned": {"n2": NOW - waited_s + SHUN_S}}
     assert node_report(keep_roster(trained(Stage.REPLACING, (), roster), look(status(0), GONE), NOW)).shunned == shunned
+
+
+@pytest.mark.parametrize(("url", "warns"), [("s3://bucket/job", True), ("/shared/job", False), ("file:///shared/job", False)])
+def test_a_lost_node_takes_files_with_it_only_with_an_object_store(url: str, warns: bool) -> None:
+    before = trained(Stage.REPLACING, roster={"lost": frozenset({1})}, given=replace(spec(), storage_url=url), recovery=recovery())
+    seen = look(status(0, stopped=True, fenced=GENERATION), GONE, others=(SPARE,))
+    decision = decide_group(replace(before, ranks=(rank(0), rank(1))), seen, NOW)
+    assert (decision.reason, "WorkSkipped" in said(decision)) == ("LineupChanged", warns)
