@@ -48,12 +48,13 @@ def kill(job: Job, steps: int = SETTLE_STEPS, wait: Callable[[], None] = lambda:
         time.sleep(NEW_NODE_S)
     settle(job, steps)
     wait()
+    first = len(job.steps()) - 1  # searching all steps would take ever more CPU from the recovery
     at = job.kill_last_rank()
     try:
-        wait_for(lambda: cost(job.steps(), at), COME_BACK_S, "a new step")
+        wait_for(lambda: cost(job.steps()[first:], at), COME_BACK_S, "a new step")
     except TimeoutError:
         return Cost(math.inf, 0)
-    known = cost(job.steps(), at)
+    known = cost(job.steps()[first:], at)
     assert known is not None
     return known
 

@@ -1,4 +1,4 @@
-"""Measures how often a repeated step finds an injected fault, how often it raises a false alarm, and what a sketch costs.
+"""Measures how often a repeated step finds an injected fault, how often it raises a false alarm, and what sketches and checks cost.
 
     python -m benchmarks.verification [--rounds 20] [--cost]
 
@@ -17,12 +17,13 @@ import shutil
 import tempfile
 import time
 from collections import Counter, defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -33,6 +34,11 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.verification import StepVerdict, read_verdict
 from keepstep.run import Run
+from workers.metrics.recorder import FLUSH_S
+from workers.metrics.rises import RiseWatch
+from workers.metrics.segment import MAX_POINTS
+from workers.metrics.series import from_values
+from workers.policy.checkpoint_interval import FIRST_S
 
 TEXT = torch.tensor(list(" ".join(topics.values()).encode()))
 LENGTH, BATCH, STEPS_APART = 8, 16, 7
@@ -138,34 +144,55 @@ def count_verdicts(setup: Setup, rounds: int, right_per_round: int = RIGHT_PER_R
     return counts
 
 
-def measure_cost(layers: int, every: str) -> tuple[float, int]:
-    """Return the share of the steps' time that sketches take, and the steps between snapshots. A layer has 12 tensors and 0.8 M weights."""
+class CostMeter:
+    """Adds up the CPU seconds of methods, so that other work on the machine hardly counts."""
+
+    def __init__(self) -> None:
+        self.seconds: dict[str, float] = defaultdict(float)
+
+    def watch(self, label: str, owner: object, *names: str) -> None:
+        for name in names:
+            setattr(owner, name, partial(self.call, label, getattr(owner, name)))
+
+    def call(self, label: str, method: Any, *args: Any) -> Any:
+        begun = time.thread_time()
+        result = method(*args)
+        self.seconds[label] += time.thread_time() - begun
+        return result
+
+
+def measure_cost(layers: int, every: str) -> tuple[dict[str, float], int]:
+    """Return shares of the steps' time, and the steps between snapshots. A layer has 12 tensors and 0.8 M weights."""
     with tempfile.TemporaryDirectory(dir="/dev/shm") as shm:
         run = start_run(Path(shm), every=every)
         model = nn.Sequential(*(nn.TransformerEncoderLayer(256, 4, 1024) for _ in range(layers))).to(run.device)
         optimizer = torch.optim.AdamW(model.parameters())
         run.restore(model=model, optimizer=optimizer, schedule=torch.optim.lr_scheduler.StepLR(optimizer, 10), data=Batches(100, 1))
-        snapshots, seconds = run._session.snapshots, [0.0]
-
-        def call_timed(method: Any, *args: Any) -> None:
-            begun = time.thread_time()
-            method(*args)
-            seconds.append(time.thread_time() - begun)
-
-        for name in "step_finished", "snapshot_begins":
-            setattr(snapshots.verifier, name, partial(call_timed, getattr(snapshots.verifier, name)))
+        snapshots, meter, rises = run._session.snapshots, CostMeter(), RiseWatch(0)
+        replica = snapshots._replica
+        replica._place = replace(replica._place, world_size=2)  # a single rank has nothing to compare
+        meter.watch("sketches", snapshots.verifier, "step_finished", "snapshot_begins")
+        meter.watch("NaN", snapshots.verifier, "_take_sample", "_check_weights")  # sketches share these samples
+        meter.watch("replicas", replica, "step_finished", "mark_snapshot", "check_snapshot")
         for param in model.parameters():
             param.grad = torch.ones_like(param)
         for _ in "warm up", "measure":
-            seconds.clear()
+            meter.seconds.clear()
             for _step in range(COST_STEPS):
                 end = time.monotonic() + STEP_S
                 optimizer.step()
                 while time.monotonic() < end:
                     torch.ones(256, 256) @ torch.ones(256, 256)
                 run.step(loss=1.0)
+                if run.steps % round(FLUSH_S / STEP_S) == 0:  # as an agent does, on average with half a segment
+                    steps = run.steps + np.arange(MAX_POINTS / 2)
+                    meter.call("loss", rises.add, {"loss": from_values(steps, steps, 1 / steps)})
+        shares = {label: seconds / COST_STEPS / STEP_S for label, seconds in meter.seconds.items()}
+        meter.call("digest", replica._publish_live)
+        assert replica._published is not None
+        shares["replicas"] += meter.seconds["digest"] / FIRST_S  # `auto` seldom saves more often
         run._session.end_stage()
-    return sum(seconds) / COST_STEPS / STEP_S, snapshots.interval.every
+    return shares | {"all three checks": shares["NaN"] + shares["replicas"] + shares["loss"]}, snapshots.interval.every
 
 
 def main() -> None:
@@ -176,8 +203,9 @@ def main() -> None:
     os.environ["KEEPSTEP_STAGE"] = "training"  # it resumes from another place in this file
     if options.cost:
         for layers, every in (16, "auto"), (1, "auto"), (1, "1"):
-            share, interval = measure_cost(layers, every)
-            print(f"{layers:2} layers, snapshots every {every} ({interval} steps): sketches take {share:.2%} of steps of {STEP_S} s")
+            shares, interval = measure_cost(layers, every)
+            costs = ", ".join(f"{label} {share:.2%}" for label, share in sorted(shares.items()))
+            print(f"{layers:2} layers, snapshots every {every} ({interval} steps): {costs} of steps of {STEP_S} s")
         return
     for name, setup in SETUPS.items():
         for fault, verdicts in count_verdicts(setup, options.rounds).items():

@@ -36,7 +36,8 @@ class RiseWatch:
             self._stage, self._losses = stages[-1, MEAN], {}
         for name in filter(is_loss, metrics):
             if name in self._losses or len(self._losses) < MAX_LOSSES:
-                new = in_stage(metrics, name, self._stage)
+                unseen = metrics[name][metrics[name][:, STEP].searchsorted(known_step) :]  # each flush repeats its whole segment
+                new = in_stage({**metrics, name: unseen}, name, self._stage)
                 new = new[(new[:, STEP] > known_step) & np.isfinite(new[:, MEAN])]
                 self._losses[name] = np.concatenate([_shorten(self._losses.get(name, EMPTY)), new])
         return next(filter(None, (self._find_rise(name, known_step) for name in self._losses)), None)
