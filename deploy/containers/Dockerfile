@@ -4,6 +4,7 @@ ENV KEEPSTEP_STATE_DIR=/var/lib/keepstep RAY_USAGE_STATS_ENABLED=0 PIP_NO_CACHE_
 # As in `keepstep head`: Ray must not kill agents when memory is short, and its logs and records stay small.
 ENV RAY_memory_monitor_refresh_ms=0 RAY_ROTATION_MAX_BYTES=8388608 RAY_ROTATION_BACKUP_COUNT=1 RAY_event_stats_print_interval_ms=3600000
 ENV RAY_task_events_report_interval_ms=0 RAY_maximum_gcs_destroyed_actor_cached_count=200 RAY_maximum_gcs_dead_worker_cached_count=200
+ENV RAY_max_direct_call_object_size=1048576
 RUN useradd --uid 1000 --create-home keepstep \
  && install -d -o keepstep -g keepstep -m 0700 /var/lib/keepstep
 COPY constraints.txt /opt/keepstep/

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -76,7 +77,13 @@ def test_checkpoints_that_stop_send_a_notice(tmp_path: Path, allow: Allow, monke
     step = JobStep(running(spec=make.spec(checkpoint={"every_steps": 5})), make.attempt())
 
     async def story() -> None:
-        async with coordinated(led_spec(tmp_path, 2, every_steps=10**6), monkeypatch, SCRIPT) as local:  # none comes, and nothing fails
+        async with coordinated(led_spec(tmp_path, 2, every_steps=5), monkeypatch, SCRIPT) as local:
+            allow("5")
+            await local.until(lambda: local.coordinator.group.checkpointing.read_back, WAIT_S)
+            (tmp_path / "checkpoints").rename(tmp_path / "moved")
+            (tmp_path / "checkpoints").touch()  # even root cannot write below a file
+            allow("10")
+            await local.until(lambda: local.coordinator.group.checkpointing.failures, WAIT_S)
 
             def is_reported() -> bool:
                 nonlocal step
@@ -89,3 +96,4 @@ def test_checkpoints_that_stop_send_a_notice(tmp_path: Path, allow: Allow, monke
 
     asyncio.run(story())
     assert "but its checkpoints are overdue" in about_job(step)[0].text
+    assert re.search(r"Last error: step \d+: ", step.events[-1].message)

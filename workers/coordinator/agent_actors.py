@@ -10,6 +10,8 @@ import re
 from typing import Any
 
 import ray
+from ray._private.state import state
+from ray.core.generated.gcs_pb2 import PlacementGroupTableData
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from workers.agent.actor import Agent
@@ -19,7 +21,7 @@ from workers.contract.messages import NodePlace
 from workers.contract.names import agent_name, reservation_name
 from workers.contract.secrets import Secrets
 from workers.coordinator.arguments import Pickled
-from workers.system.node_tasks import living_machines, start_on_node
+from workers.system.node_tasks import living_machines, make_remote, start_on_node
 from workers.system.processes import sweep
 
 SWEEP_S = 60.0
@@ -36,10 +38,19 @@ def reserve(spec: GroupSpec, place: NodePlace) -> None:
         ray.util.placement_group([bundle], name=name, lifetime="detached", bundle_label_selector=[{"ray.io/node-id": place.node_id}])
 
 
+def list_reservations() -> tuple[list[str], int]:
+    """Return the names of the placement groups that exist, and how many Ray has ever had.
+
+    Ray never forgets one, and its ``placement_group_table`` converts them all. That would make each job start slower than the last."""
+    rows = state._connect_and_get_accessor().get_placement_group_table()
+    groups = map(PlacementGroupTableData.FromString, rows)
+    return [group.name for group in groups if group.state != PlacementGroupTableData.REMOVED], len(rows)
+
+
 def reserved(key: str) -> list[NodePlace]:
     """Return the nodes on which a group has a reservation."""
     pattern = re.compile(rf"{re.escape(key)}\.node\.(\d+)\.(\w+)")
-    names = [group["name"] for group in ray.util.placement_group_table().values() if group["state"] != "REMOVED"]
+    names, _ = list_reservations()
     return [NodePlace(int(match[1]), match[2]) for name in names if (match := pattern.fullmatch(name))]
 
 
@@ -60,7 +71,7 @@ def make_agent(pickled: Pickled[GroupSpec], place: NodePlace, secrets: Secrets) 
         "scheduling_strategy": PlacementGroupSchedulingStrategy(reservation, placement_group_bundle_index=0),
     }
     owner = ray.get_runtime_context().namespace
-    return ray.remote(Agent).options(**options).remote(pickled, place, address, adopts=True, secrets=secrets, owner=owner)
+    return make_remote(Agent).options(**options).remote(pickled, place, address, adopts=True, secrets=secrets, owner=owner)
 
 
 def release(key: str, place: NodePlace) -> None:

@@ -25,7 +25,7 @@ from workers.policy.verdict import Verdict, secondary
 OUT_OF_MEMORY_BUDGET = 3
 DISK_FULL_BUDGET = 3
 CRASH_BUDGET = 20  # at least this many crashes or hangs without a new step, if they differ in rank or place
-KEPT_FAILURES = 100  # of each budget, beyond its limit
+KEPT_FAILURES = 100  # of each budget, beyond those that it may still count
 BACK_OFF_S = 1.0  # delay after the first repeated failure; doubles with each further one
 BACK_OFF_LONGEST_S = 60.0
 QUICK_S = 30.0  # without reported steps, an equal failure within this time counts as no progress
@@ -128,11 +128,12 @@ def count_spent(failures: Sequence[Failure], payer: FailureClass, limits: Limits
 def trim_failures(failures: Sequence[Failure], limits: Limits) -> tuple[Failure, ...]:
     """Keep the newest failures of each budget, so that a flood of one class does not refill another."""
     counts = Counter[FailureClass]()
-    kept = []
-    for failure in reversed(failures):
+    kept, stalled = [], len(_since_progress(failures, None))
+    for age, failure in enumerate(reversed(failures)):
         payer = TABLE[failure.kind].paid_by
         counts[payer] += 1
-        if counts[payer] <= TABLE[payer].budget(limits) + KEPT_FAILURES:
+        may_count = age < stalled or payer == FailureClass.USER
+        if counts[payer] <= KEPT_FAILURES + (TABLE[payer].budget(limits) if may_count else 0):
             kept.append(failure)
     return tuple(reversed(kept))
 

@@ -40,6 +40,7 @@ from workers.policy.repeating import has_hold_cost_checkpoint, is_only_held
 from workers.policy.replicas import UNCOMPARED, is_uncompared
 
 COMMITS_IN = frozenset({Stage.TRAINING, Stage.FINISHING, Stage.ENDING, Stage.SAVING})
+RECENT_RECORDS = 20  # stay even if their checkpoints are removed
 LAST_TRIES = 3  # for the final checkpoint, because the write itself may be what kills an agent
 
 
@@ -96,7 +97,8 @@ def _missed(group: Group, now: float, step: int) -> Group:
     if group.checkpointing.missed:  # a rank that has dropped its snapshot pins the next one
         return group
     why = "storage is slower than the checkpoint interval, or a rank has dropped or skipped its snapshot"
-    group = _say_once(group, now, EventReason.CHECKPOINT_FAILED, f"step {step} was not saved: {why}. KeepStep saves a later step")
+    if not group.checkpointing.failures:  # or this guess would hide the real error
+        group = _say_once(group, now, EventReason.CHECKPOINT_FAILED, f"step {step} was not saved: {why}. KeepStep saves a later step")
     return _note(group, missed=group.checkpointing.asked != (group.generation, step))
 
 
@@ -220,7 +222,10 @@ def _make_room(group: Group, now: float) -> Follow:
 def _take_pruned(group: Group, result: Pruned, now: float) -> Group:
     for problem in result.stuck:
         group = _say_once(group, now, EventReason.RETENTION_FAILED, f"{problem}. KeepStep tries again after each checkpoint")
-    return replace(group, pruned=(*group.pruned, *result.urls)[-KEPT_RECORDS:])
+    pruned = (*group.pruned, *result.urls)[-KEPT_RECORDS:]
+    forgotten = {c.url for c in group.checkpoints[:-RECENT_RECORDS]}.intersection(pruned)  # or each save and report would carry them
+    checkpoints = tuple(c for c in group.checkpoints if c.url not in forgotten)
+    return replace(group, pruned=pruned, checkpoints=checkpoints, checks=tuple(c for c in group.checks if c.url not in forgotten))
 
 
 def _take_failure(group: Group, failed: Failed, now: float) -> Group:

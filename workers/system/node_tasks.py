@@ -1,9 +1,18 @@
-"""Runs cleanup tasks on machines without their agents. Ray is imported late, because it reads its settings then."""
+"""Wraps code for Ray, and runs tasks on machines without their agents. Ray is imported late, because it reads its settings then."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Any
+
+
+@lru_cache(maxsize=16)
+def make_remote(code: Callable[..., Any]) -> Any:
+    """Wrap a class or a function for Ray, once. Ray keeps each new wrapper for good, in this process and on its head."""
+    import ray
+
+    return ray.remote(code)
 
 
 def living_machines() -> dict[str, str]:
@@ -15,8 +24,7 @@ def living_machines() -> dict[str, str]:
 
 def start_on_node(node_id: str, function: Callable[..., Any], *args: Any) -> Any:
     """Start ``function(*args)`` on this node, even if all its CPUs are reserved. Return Ray's reference. A failed task is not repeated."""
-    import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
     there = NodeAffinitySchedulingStrategy(node_id, soft=False)
-    return ray.remote(function).options(num_cpus=0, max_retries=0, scheduling_strategy=there).remote(*args)
+    return make_remote(function).options(num_cpus=0, max_retries=0, scheduling_strategy=there).remote(*args)

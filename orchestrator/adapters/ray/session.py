@@ -30,6 +30,7 @@ LONG_RUN_SETTINGS = {
     "RAY_task_events_report_interval_ms": "0",  # or the head would remember 100,000 heartbeats
     "RAY_maximum_gcs_destroyed_actor_cached_count": "200",
     "RAY_maximum_gcs_dead_worker_cached_count": "200",
+    "RAY_max_direct_call_object_size": str(1 << 20),  # a group's history may pass the default of 100 KiB, and the object store is slow
 }
 
 T = TypeVar("T")

@@ -283,6 +283,13 @@ def test_only_a_job_that_resumes_gets_another_try(report: Any, start: StartKind,
     assert follow(before, replace(verdict(USER), cause=Cause.EXCEPTION), [5]) == expected
 
 
+@pytest.mark.parametrize(("kind", "gain", "kept"), [(INFRASTRUCTURE, 1, KEPT_FAILURES), (INFRASTRUCTURE, 0, 401), (USER, 1, 401)])
+def test_a_large_budget_keeps_only_the_failures_that_it_may_count(kind: FailureClass, gain: int, kept: int) -> None:
+    failures = tuple(replace(failure, step=1 + gain * number) for number, failure in enumerate(past(kind, 400)))
+    before = replace(training(failures, max_infrastructure=1000, max_user_errors=1000), best_step=failures[-1].step)
+    assert len(charge(before, NOW, verdict(kind))[0].failures) == kept
+
+
 def test_a_flood_of_failures_is_bounded_and_refills_no_other_budget() -> None:
     after, _ = charge(training(past(USER, 1) + past(INFRASTRUCTURE, 500)), NOW, verdict(INFRASTRUCTURE))
     assert [f.kind for f in after.failures] == [USER] + [INFRASTRUCTURE] * (20 + KEPT_FAILURES)

@@ -45,6 +45,7 @@ from workers.policy.checkpoint_actions import (
     Unpin,
 )
 from workers.policy.checkpoint_schedule import RETRY_MAX_S, RETRY_S, pause, step_to_ask
+from workers.policy.checkpointing import RECENT_RECORDS, take_results
 from workers.policy.group import Group, Observation, Stage
 from workers.policy.restart import decide_group
 
@@ -313,3 +314,18 @@ def test_a_generation_that_has_failed_starts_no_checkpoint() -> None:
     decision = decide_group(trains(), look(status(0, rank(0), pinned={0: 40}), status(1, ended(1, -9), pinned={1: 40})), NOW)
     assert decision.group.stage is Stage.STOPPING
     assert not any(isinstance(a, SaveCheckpoint) for a in decision.actions)
+
+
+def test_a_long_job_forgets_only_checkpoints_that_are_removed() -> None:
+    after = trains(committed(1)).checked(NOW, committed(1).url, "a bit has flipped")
+    for step in range(3, 300):
+        results = Saved(committed(step)), Pruned((committed(step - 1).url,), ())
+        after, _ = take_results(after.checked(NOW, committed(step).url, None), pins(results=results), NOW)
+    assert [c.step for c in after.checkpoints] == [1, *range(300 - RECENT_RECORDS, 300)]
+    assert [check.url for check in after.checks] == [c.url for c in after.checkpoints]
+
+
+@pytest.mark.parametrize(("failures", "events"), [(0, 1), (1, 0)])
+def test_a_missed_pin_does_not_hide_a_failed_write(failures: int, events: int) -> None:
+    after = decide_group(trains(state=replace(KEPT, failures=failures)), pins(30, 40), NOW).group
+    assert (len(after.events), after.checkpointing.missed) == (events, True)
