@@ -10,8 +10,6 @@ import re
 from typing import Any
 
 import ray
-from ray._private.state import state
-from ray.core.generated.gcs_pb2 import PlacementGroupTableData
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from workers.agent.actor import Agent
@@ -38,19 +36,10 @@ def reserve(spec: GroupSpec, place: NodePlace) -> None:
         ray.util.placement_group([bundle], name=name, lifetime="detached", bundle_label_selector=[{"ray.io/node-id": place.node_id}])
 
 
-def list_reservations() -> tuple[list[str], int]:
-    """Return the names of the placement groups that exist, and how many Ray has ever had.
-
-    Ray never forgets one, and its ``placement_group_table`` converts them all. That would make each job start slower than the last."""
-    rows = state._connect_and_get_accessor().get_placement_group_table()
-    groups = map(PlacementGroupTableData.FromString, rows)
-    return [group.name for group in groups if group.state != PlacementGroupTableData.REMOVED], len(rows)
-
-
 def reserved(key: str) -> list[NodePlace]:
     """Return the nodes on which a group has a reservation."""
     pattern = re.compile(rf"{re.escape(key)}\.node\.(\d+)\.(\w+)")
-    names, _ = list_reservations()
+    names = [group["name"] for group in ray.util.placement_group_table().values() if group["state"] != "REMOVED"]
     return [NodePlace(int(match[1]), match[2]) for name in names if (match := pattern.fullmatch(name))]
 
 

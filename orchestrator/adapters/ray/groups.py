@@ -37,7 +37,7 @@ from workers.contract.names import JOB, agent_name, coordinator_name, group_key
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
 from workers.coordinator.actor import Coordinator
-from workers.coordinator.agent_actors import list_reservations, make_agent, release, reserve, reserved
+from workers.coordinator.agent_actors import make_agent, release, reserve, reserved
 from workers.coordinator.arguments import Pickled, cut
 from workers.system.node_tasks import living_machines, make_remote, start_on_node
 from workers.system.processes import clean_up_groups
@@ -129,8 +129,9 @@ class RayGroups:
         found = _keys(ray.util.list_named_actors())
         names, valid_until = self._reservations
         if not may_lag or time.monotonic() >= valid_until:
-            names, listed = list_reservations()
-            self._reservations = names, time.monotonic() + listed // LISTED_PER_S
+            table = ray.util.placement_group_table().values()
+            names = [group["name"] for group in table if group["state"] != "REMOVED"]
+            self._reservations = names, time.monotonic() + len(table) // LISTED_PER_S
         return found | _keys(name for name in names if _keys([name]) - found and _is_ours(name))
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
