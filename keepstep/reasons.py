@@ -66,7 +66,7 @@ class Reason(StrEnum):
     # FAILED
     USER_ERROR = "UserError"  # the script failed more often than its budget allows
     INCOMPLETE = "Incomplete"  # all ranks exited with code 0 before the job met its `success` condition
-    NON_FINITE = "NonFinite"  # NaN has returned after a rollback. As an event: a metric was NaN or infinite
+    NON_FINITE = "NonFinite"  # NaN has returned after a rollback. As an event: a metric or a weight was not finite
     INTERNAL_ERROR = "InternalError"  # KeepStep's own code crashed. The incident has the traceback
     PROTECTION_TOO_LOW = "ProtectionTooLow"  # the job would train with less than `restart.min_protection`
     NO_PROGRESS = "NoProgress"  # the script keeps crashing or hanging without a new step. For a lost attempt: any failure repeats

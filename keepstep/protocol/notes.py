@@ -24,7 +24,7 @@ NOTE_REASONS = frozenset({
     EventReason.RECORD_INCOMPLETE, EventReason.RESIZE_REFUSED, EventReason.SETTINGS_CHANGED, EventReason.SNAPSHOTS_DEGRADED,
     EventReason.STAGE_STARTED, EventReason.STATE_CHANGED, EventReason.STATE_NOT_SAVED, EventReason.STORE_UNPROTECTED,
     EventReason.STRANGER_CONNECTED, EventReason.UNTESTED_VERSION, EventReason.VARIABLE_IGNORED, EventReason.STARTED_OVER,
-    EventReason.WORK_SKIPPED,
+    EventReason.WORK_SKIPPED, EventReason.DIVERGED,
 })  # fmt: skip
 MAX_PER_REASON = 200  # on one node
 RankNote = tuple[int, EventReason, str]  # rank, reason, text

@@ -145,9 +145,18 @@ class StatusPage:
         self._put(_AT_TERMINATED, 1)
 
     def mark_weights(self, step: int, is_ruined: bool) -> None:
-        """Record the newest step whose sampled weights were sound, and the first at which they were NaN."""
-        if not self._get(_AT_NAN_STEP):
-            self._put(_AT_NAN_STEP if is_ruined else _AT_FINITE_STEP, step)
+        """Record the newest step whose sampled weights were sound, and the first of the newest series in which they were NaN."""
+        if not is_ruined:
+            self._put(_AT_FINITE_STEP, step)
+        elif not self.nan_since:
+            self._put(_AT_FINITE_STEP, min(self._get(_AT_FINITE_STEP), max(0, step - 1)))  # a step may have two samples
+            self._put(_AT_NAN_STEP, step)
+
+    @property
+    def nan_since(self) -> int:
+        """The step since which the weights are NaN; 0 if they are not."""
+        step = self._get(_AT_NAN_STEP)
+        return step if step > self._get(_AT_FINITE_STEP) else 0
 
     def leave_trainer(self) -> None:
         """Record that a script without KeepStep's calls does other work than training, until the next ``attach`` or ``detach``."""

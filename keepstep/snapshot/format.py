@@ -79,10 +79,11 @@ class NodeShare:
     shared_xxh3: str  # of the description of the state that must be equal on all ranks
     finite: bool = True
     elastic: bool = False
-    nan_bytes: int = 0  # size of its arrays that contain NaN
+    nan_bytes: int = 0  # size of the current stage's arrays that contain NaN
     replica_xxh3: str = ""  # of the block checksums of all shared arrays on this node
     has_digests: bool = False  # its ranks have published digests of their replicas at this step
     format: int = USUAL_FORMAT  # that a reader of its files must know
+    stage_bytes: int = 0  # size of all arrays of the current stage
 
 
 @dataclass(frozen=True)

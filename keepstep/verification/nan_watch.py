@@ -6,9 +6,13 @@ from keepstep.verification.sketch import Kind, Sample, are_equal
 
 
 class NanWatch:
-    """An array that has NaN in its first sample may hold it on purpose. So may a buffer, and so may any array hold infinity."""
+    """An array that has NaN in its first sample may hold it on purpose. So may a buffer, and so may any array hold infinity.
 
-    def __init__(self) -> None:
+    ``follows_nan``: the restored state or the stage before was ruined, so NaN in the first sample is not on purpose."""
+
+    def __init__(self, follows_nan: bool = False) -> None:
+        self._follows_nan = follows_nan
+        self._ruined: set[str] = set()  # paths with NaN, while the weights count as ruined
         self._first: Sample = {}
         self._clean: set[str] = set()  # paths without NaN in their first sample
         self._trained: set[str] = set()  # of these, the ones that have changed without getting NaN
@@ -16,11 +20,22 @@ class NanWatch:
     def is_ruined(self, sample: Sample) -> bool | None:
         """Return None if the sample proves nothing."""
         floats = {path: reading for path, reading in sample.items() if reading.epsilon}
-        if weights := {path: reading for path, reading in floats.items() if reading.kind is Kind.WEIGHT}:
-            counts = self._count_nan(weights)
-            return any(counts.get(path) for path in self._clean) or self._is_mostly_nan(counts, set(weights))
+        weights = {path: reading for path, reading in floats.items() if reading.kind is Kind.WEIGHT}
+        counts = self._count_nan(weights or {path: reading for path, reading in floats.items() if reading.kind is Kind.ARRAY})
+        if self._follows_nan and counts:
+            self._follows_nan, self._ruined = False, {path for path in counts if counts[path]}
+        restored = {path for path in self._ruined if counts.get(path) == 0}
+        if self._ruined and not restored:  # a sample may lack some parts
+            return True
+        self._clean |= restored
+        is_ruined = self._judge(counts, are_weights=bool(weights))
+        self._ruined = {path for path in counts if counts[path]} if is_ruined else set()
+        return is_ruined
+
+    def _judge(self, counts: dict[str, int], are_weights: bool) -> bool | None:
+        if are_weights:
+            return any(counts.get(path) for path in self._clean) or self._is_mostly_nan(counts, set(counts))
         # A plain tree does not say which arrays are weights. Those that train are most of those that change.
-        counts = self._count_nan({path: reading for path, reading in floats.items() if reading.kind is Kind.ARRAY})
         paths = self._trained or self._clean
         return None if paths.isdisjoint(counts) else self._is_mostly_nan(counts, paths)
 

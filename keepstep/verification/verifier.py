@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 from keepstep.frameworks.arrays import is_a, is_number
 from keepstep.frameworks.registry import Adapter, WatchesOptimizers
 from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.sanitizing import cut_text
 from keepstep.protocol.status_page import StatusPage
@@ -35,6 +36,7 @@ from keepstep.protocol.verification import (
     read_verdict,
     write_sketch,
 )
+from keepstep.reasons import EventReason
 from keepstep.snapshot.own_state import OwnState
 from keepstep.verification.nan_watch import NanWatch
 from keepstep.verification.sampling import LateSample
@@ -46,6 +48,10 @@ if TYPE_CHECKING:
 
 ORIGIN = "verification"  # name of the attached state
 MAX_METRICS = 4
+NAN_STAGE = (
+    "a stage ended with weights that were NaN since step {0}. The next stage has sound weights, so the job goes on. "
+    "That is normal in a search. Otherwise, do not use the result of that stage"
+)
 
 
 @dataclass
@@ -81,6 +87,7 @@ class Verifier:
         self._step_seconds = self.sample_seconds = 0.0
         self._board, self._nan_watch = board, NanWatch()
         self._unchecked: deque[tuple[int, LateSample]] = deque()  # for NaN, with their steps
+        self._earlier_nan_step = 0  # since which the stage before was NaN, until this one has sound weights
 
     def begin(self, restored: OwnState | None) -> None:
         """Ranks with roles train asynchronously, so no step can be repeated. A trial makes its own comparison, or measures."""
@@ -89,11 +96,26 @@ class Verifier:
         self._origin = origin if isinstance(origin, dict) else {}
         if self._origin.get("job") == self._job and self._origin.get("last") in list(Verification):
             self._last = Verification(self._origin["last"])
+        self._inherit_nan()
+
+    def _inherit_nan(self) -> None:
+        """A snapshot knows since when it is NaN, because its coordinator may be lost before it rolls back."""
+        self._earlier_nan_step = self._nan_since
+        is_newest = self._origin.get("nan_until") == self._stage.job_steps  # else a later stage has followed
+        if self._board and is_newest and self._origin.get("job") == self._job:
+            self._board.mark_weights(self._origin["nan_since"], is_ruined=True)
+        self._nan_watch = NanWatch(follows_nan=self._nan_since > 0)
+
+    @property
+    def _nan_since(self) -> int:
+        return self._board.nan_since if self._board else 0
 
     def mark_snapshot(self, own: OwnState) -> None:
         """Add what ties a snapshot to its sketch."""
         if self._is_active:
             own.attached[ORIGIN] = {"job": self._job, "generation": self._place.generation, "last": str(self._last or "")}
+        if self._nan_since:
+            own.attached.setdefault(ORIGIN, {}).update(job=self._job, nan_since=self._nan_since, nan_until=self._stage.job_steps)
 
     def forget_selections(self) -> None:
         """Call it when the state has another structure."""
@@ -103,12 +125,15 @@ class Verifier:
 
     def step_finished(self, metrics: Mapping[str, Any], seconds: float) -> None:
         if not self._is_active:
+            if self._nan_since:
+                self.sample_weights()
+                self.store_sketches()
             return
         step, base = self._stage.job_steps, self._base
         self._newest, self._step_seconds = None, seconds
         follows_snapshot = step == base.step + 1 if base else step > 1 and not self._has_stepped
         self._is_in_lockstep = follows_snapshot or self._place.world_size == 1
-        if follows_snapshot:
+        if follows_snapshot or self._nan_since:  # the script may restore its weights in any step
             self._take_sample(metrics)
         if not self._has_stepped:
             self._has_stepped = True
@@ -158,6 +183,9 @@ class Verifier:
             is_ruined = self._nan_watch.is_ruined(sample.wait())
             if self._board and is_ruined is not None:
                 self._board.mark_weights(step, is_ruined)
+            if self._earlier_nan_step and not self._nan_since and self._environment.shm:
+                text, self._earlier_nan_step = NAN_STAGE.format(self._earlier_nan_step), 0
+                leave_note(self._environment.shm, self._place.rank, EventReason.DIVERGED, text, text)
 
     def _write(self, sketch: SketchFile, kept_steps: Collection[int]) -> None:
         assert self._environment.shm is not None

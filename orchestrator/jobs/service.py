@@ -192,6 +192,9 @@ class Service(OnBehalf):
         spec, values = without_values(spec)
         job = _new_job(self._new_id(), spec, now, origin=origin, chosen=chosen)
         where = "" if origin is None else f"; starts {_from(origin)}"
+        is_latest = spec.start_from is not None and spec.start_from.step is None
+        if is_latest and origin and origin.job_id and (source := self._queries.job(origin.job_id)):
+            where += self._origins.explain_skipped(source)
         caveat = self.caveat(spec)
         event = Event(job.id, now, str(Reason.SUBMITTED), f"submitted as {job.name!r}{where}" + (f". {caveat}" if caveat else ""))
         return self._add(equipped(job, None), event, idempotency_key, body_hash, self._secrets.seal(values), values)
@@ -450,8 +453,8 @@ class Service(OnBehalf):
             where = "from the script's own checkpoint, if that job has left one"
         if job.set_state is not None and job.set_state.started:
             where = "the members that have no result, each from its checkpoint"
-        if step is None and (ruined := self._origins.skipped_by_retry(parent)) is not None:
-            where += f", because NaN has ruined the newest state, of step {ruined}"
+        if step is None:
+            where += self._origins.explain_skipped(parent)
         changed = f"; changed: {', '.join(sorted(changes))[:300]}" if changes else ""
         event = Event(job.id, now, str(Reason.SUBMITTED), f"submitted as a retry of job {parent.id}; starts {where}{changed}")
         request = dump(spec)

@@ -56,10 +56,12 @@ class Origins:
             raise Refused("no_sound_checkpoint", text)
         return origin
 
-    def skipped_by_retry(self, parent: Job) -> int | None:
-        """Return the step of the newest intact checkpoint if a retry skips it because of NaN."""
-        newest = next((checkpoint for checkpoint in self._newest(parent) if checkpoint.problem is None), None)
-        return newest.step if newest is not None and _ruined(parent, newest) else None
+    def explain_skipped(self, source: Job) -> str:
+        """Return a remark if a start that names no step skips the newest intact checkpoint because of NaN."""
+        intact = [checkpoint for checkpoint in self._newest(source) if checkpoint.problem is None]
+        if intact and _ruined(source, intact[0]):
+            return f", because NaN has ruined the newest state, of step {intact[0].step}"
+        return ""
 
     def named(self, wanted: StartFrom, project: str) -> Origin:
         """Return the checkpoint that ``start_from`` of a job in ``project`` refers to. Raises InvalidSpec."""

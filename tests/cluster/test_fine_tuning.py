@@ -58,7 +58,7 @@ def test_a_model_is_fine_tuned_through_a_lost_node_and_comes_home(server: Server
     assert (ended["state"], ended["step"]) == ("SUCCEEDED", 24), ended["message"]
     (incident,) = job.items("incidents")
     assert incident["lost_steps"] <= 1
-    assert not {"ColdStart", "StateNotSaved", "StateChanged"} & set(job.reasons())
+    assert not {"ColdStart", "StateNotSaved", "StateChanged", "Diverged", "ReplicasDiffer"} & set(job.reasons())
     keepstep("download", "fine-tune", "model", "-o", "model")
     generate = [sys.executable, EXAMPLE / "generate.py", tmp_path / "model", "The capital of Zorbia"]
     assert subprocess.run(generate, stdout=subprocess.PIPE, text=True, check=True).stdout.startswith(FACT)

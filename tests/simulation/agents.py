@@ -67,6 +67,7 @@ class SimRank:
     step_s: float = 0.5
     recent_times: StepTimes | None = None
     nan_step: int | None = None
+    finite_step: int | None = None
     paused_at: float | None = None
     exit_code: int | None = None
     signal: int | None = None
@@ -422,6 +423,7 @@ class SimAgent:
             new_step_at=rank.new_step_at,
             error=rank.error,
             nan_step=rank.nan_step,
+            finite_step=rank.finite_step,
         )
 
 

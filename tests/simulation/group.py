@@ -213,6 +213,12 @@ class SimGroup:
         if self.ranks and all(rank.new_step_at and rank.ended_at is None for rank in self.ranks):
             self.storage.nan_steps.setdefault(self.spec.job_id, self.ranks[0].step + 1)
 
+    def restores_weights(self) -> None:
+        """The script undoes its NaN."""
+        del self.storage.nan_steps[self.spec.job_id]
+        for rank in self.ranks:
+            rank.finite_step = rank.step
+
     def _check_prune(self, urls: tuple[str, ...]) -> None:
         good = [c for c in self.storage.found(self.spec.job_id) if not c.ruined]
         needed = good[:1]

@@ -52,8 +52,26 @@ def test_the_checker_finds_a_deleted_state_from_before_a_rise(run: Run, monkeypa
 def test_the_checker_finds_a_deleted_good_state(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("workers.policy.restart.handle_divergence", lambda *_: None)
     group = training(run, nodes=1)
+    group.reports_nan = False  # so that it is saved
     group.gets_nan()
     until(run, lambda: len(group.group.pruned) >= 2)
     monkeypatch.setattr("workers.policy.checkpoint_retention._find_ways_back", lambda *_: ())
     with pytest.raises(Violation, match="the last good state"):
         until(run, lambda: False)
+
+
+@pytest.mark.parametrize("then", ["restores", "lasts", "kill", "agent"])
+def test_nan_is_not_saved_while_the_script_may_restore_its_weights(run: Run, then: str) -> None:
+    group = training(run, nodes=2)
+    job_id, storage = group.spec.job_id, group.storage
+    group.gets_nan()
+    until(run, lambda: group.ranks[0].step > 70)
+    assert ([c.step for c in storage.found(job_id)], group.group.generation) == ([20], 0)
+    if then == "restores":
+        group.restores_weights()
+    elif then == "kill":
+        group.rank_fails("kill", run.clock.at)
+    elif then == "agent":
+        group.agent_dies(run.clock.at, 2.0)
+    until(run, lambda: storage.found(job_id)[0].step >= (160 if then == "restores" else 40))
+    assert [each.good_step for each in run.job(job_id).protection.rollbacks] == ([] if then == "restores" else [20])

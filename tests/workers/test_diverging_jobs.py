@@ -16,7 +16,8 @@ from workers.checkpoint.catalog import catalog, mark_abandoned
 from workers.contract.messages import GroupReport, Outcome
 from workers.contract.protection import Rollback
 from workers.metrics.history import JobHistory
-from workers.policy.group import Stage
+from workers.policy.divergence import handle_divergence
+from workers.policy.group import Group, Stage, Turn
 
 pytestmark = pytest.mark.slow
 SCRIPT = """
@@ -42,7 +43,7 @@ def train(
     env = {"FACTOR": factor, "AT": str(at), "RETURNS": returns}
 
     async def run() -> GroupReport:
-        async with coordinated(led_spec(storage, every_steps=100, env=env, **changes), patch, script) as group:
+        async with coordinated(led_spec(storage, env=env, **{"every_steps": 100} | changes), patch, script) as group:
             await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, 120)
             return await group.coordinator.report()
 
@@ -89,19 +90,56 @@ def test_a_rise_on_the_last_rank_warns_and_has_a_curve(tmp_path: Path, monkeypat
 
 
 FINDER = """
+import os, time
 import numpy as np
 import keepstep
-run = keepstep.start()
+run, case = keepstep.start(), os.environ["FACTOR"]
 state = run.restore(state={"w": np.ones(5000)}).state
 while (step := run.steps + 1) <= 20:
-    state = {"w": np.ones(5000) if step == 10 else state["w"] * (np.nan if step == 5 else 0.5)}
+    state = {"w": state["w"] * (np.nan if step == 5 else 0.5)}
     run.step(state=state, loss=state["w"][0])
+    time.sleep(0.01)
+if case != "in place":
+    state = run.restore(state={"w": state["w"] if case == "keeps" else np.ones(5000), "frozen": np.ones(5000)}).state
+while run.steps < 130:
+    state = state | {"w": state["w"] if case == "keeps" else np.full(5000, run.steps + 1.0)}
+    run.step(state=state, loss=1.0)
+    if (case, run.steps, os.environ["KEEPSTEP_GENERATION"]) == ("stage", 125, "0"):
+        os.kill(os.getpid(), 9)
 """
 
 
-def test_a_script_that_recovers_from_nan_is_told_the_setting_that_keeps_its_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    report = train(tmp_path / "default", monkeypatch, "", 0, script=FINDER)
-    assert (report.outcome, "restart.divergence=warn" in report.message) == (Outcome.FAILED, True)
-    report = train(tmp_path, monkeypatch, "", 0, script=FINDER, divergence="warn")
-    assert (report.outcome, report.incidents) == (Outcome.SUCCEEDED, ())
-    np.testing.assert_array_equal(keepstep.load(catalog(str(tmp_path))[0].url).read("state")["w"], 0.5**10)
+@pytest.mark.parametrize(
+    ("case", "changes"),
+    [
+        ("in place", {"every_steps": 1000}),
+        ("stage", {"every_steps": 1000}),
+        pytest.param("in place", {"verification": "skip", "every_steps": 10}, marks=pytest.mark.exhaustive),
+    ],
+)
+def test_a_script_may_recover_from_nan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str, changes: Any) -> None:
+    report = train(tmp_path, monkeypatch, case, 0, script=FINDER, **changes)
+    has_stages = case == "stage"
+    assert (report.outcome, [incident.cause for incident in report.incidents]) == (Outcome.SUCCEEDED, ["signal"] * has_stages)
+    assert [event.reason for event in report.events].count("Diverged") == has_stages
+    assert {event.generation for event in report.events if event.reason == "NonFinite"} == {0}
+    assert not report.checkpoints[-1].ruined
+    np.testing.assert_array_equal(keepstep.load(report.checkpoints[-1].url).read("state")["w"], 130)
+
+
+@pytest.mark.exhaustive
+def test_a_new_stage_does_not_hide_nan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert train(tmp_path, monkeypatch, "keeps", 0, script=FINDER).reason == "NonFinite"
+
+
+@pytest.mark.parametrize("killed_at", [140, pytest.param(250, marks=pytest.mark.exhaustive)])
+def test_nan_that_no_coordinator_saw_shows_after_the_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, killed_at: int) -> None:
+    def miss_the_first(group: Group, *arguments: Any) -> Turn | None:
+        return handle_divergence(group, *arguments) if group.generation else None
+
+    monkeypatch.setattr("workers.policy.restart.handle_divergence", miss_the_first)
+    kill = f"    if (run.steps, os.environ['KEEPSTEP_GENERATION']) == ({killed_at}, '0'): os.kill(os.getpid(), 9)"
+    report = train(tmp_path, monkeypatch, "nan", 130, script=SCRIPT + kill)
+    assert (report.outcome, report.incidents[-1].resumed_step) == (Outcome.SUCCEEDED, 100)
+    assert "since step 130" in report.incidents[-1].message
+    np.testing.assert_allclose(keepstep.load(report.checkpoints[-1].url).read("state")["w"], 0.99**250)

@@ -108,7 +108,7 @@ def urgent(report: RankReport) -> tuple[object, ...]:
         RankPhase.STEP if report.phase in _ROUTINE else report.phase,
         report.restored_at,
         report.nonfinite,
-        report.nan_step,
+        report.nan_since,
         report.protection,
         report.updates is None,
     )

@@ -30,7 +30,5 @@ def _has_nan(data: memoryview, width: int, infinity: int) -> bool:
 
 
 def is_ruined(shares: Sequence[NodeShare]) -> bool:
-    """Return whether arrays with NaN make up a notable part of a checkpoint."""
-    return sum(share.nan_bytes for share in shares) > RUINED_SHARE * sum(
-        file.bytes - file.index_bytes for share in shares for file in share.files
-    )
+    """Return whether arrays with NaN make up a notable part of a checkpoint's current stage."""
+    return sum(share.nan_bytes for share in shares) > RUINED_SHARE * sum(share.stage_bytes for share in shares)

@@ -41,7 +41,7 @@ from keepstep.snapshot.format import (
 from keepstep.snapshot.layout import partition, specs_from_json
 from keepstep.snapshot.slots import Part
 from keepstep.snapshot.tree import LeafSpec, StateError
-from keepstep.stages.saved import REPLICA
+from keepstep.stages.saved import REPLICA, STAGES
 from workers.checkpoint.catalog import record_of
 from workers.checkpoint.frozen_files import FrozenFiles
 from workers.checkpoint.nan_check import is_ruined, nan_bytes
@@ -68,8 +68,13 @@ class _File:
     tree: SavedTree | None
     holders: Mapping[str, PinnedPart]
 
+    @property
+    def stage_specs(self) -> list[LeafSpec]:
+        """The arrays of the current stage. NaN in an earlier trial does not ruin it."""
+        return [spec for spec in self.specs if STAGES not in spec.path]
+
     def nan_bytes(self) -> int:
-        return nan_bytes(self.specs, {spec.path: self.holders[spec.path].slot.arrays[spec.path] for spec in self.specs})
+        return nan_bytes(self.stage_specs, {spec.path: self.holders[spec.path].slot.arrays[spec.path] for spec in self.specs})
 
 
 def write_share(
@@ -108,7 +113,8 @@ def write_share(
     digested = all(any((d.generation, d.step) == (generation, step) for d in read_digests(shm, rank)) for rank in ranks)
     is_separate = any(REPLICA in json.dumps(each.skeleton) for each in trees)  # in any stage
     facts = (is_finite(trees), allows_elastic(trees), nan, replica, digested, FORMAT if is_separate else USUAL_FORMAT)
-    return NodeShare(node_index, node_count, list(ranks), entries, agreed, *facts)
+    stage_bytes = sum(spec.size for file in files for spec in file.stage_specs)
+    return NodeShare(node_index, node_count, list(ranks), entries, agreed, *facts, stage_bytes=stage_bytes)
 
 
 def _shared_files(parts: Sequence[PinnedPart], tied: Mapping[str, str], listed: Set[str], node_index: int, node_count: int) -> list[_File]:

@@ -245,7 +245,12 @@ class RankReport:
     is_unasked: bool = False  # a trainer's callback has joined the job, and not the script
     updates: CountedUpdates | None = None  # only for rank 0, while it reports no steps
     finite_step: int | None = None  # the newest at which a sample of its weights was sound
-    nan_step: int | None = None  # the first at which it was NaN
+    nan_step: int | None = None  # the first of the newest series in which it was NaN
+
+    @property
+    def nan_since(self) -> int:
+        """The step since which its weights are NaN; 0 if they are not."""
+        return self.nan_step if self.nan_step and self.nan_step > (self.finite_step or 0) else 0
 
     @property
     def has_stepped_down(self) -> bool:

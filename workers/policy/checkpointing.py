@@ -35,6 +35,7 @@ from workers.policy.checkpoint_actions import (
 )
 from workers.policy.checkpoint_retention import count_older, to_prune
 from workers.policy.checkpoint_schedule import common_pin, has_restart_cost_checkpoint, pause, step_to_ask, storage_pause
+from workers.policy.divergence import is_nan_in_doubt
 from workers.policy.group import KEPT_RECORDS, Group, Observation, Stage
 from workers.policy.repeating import has_hold_cost_checkpoint, is_only_held
 from workers.policy.replicas import UNCOMPARED, is_uncompared
@@ -66,7 +67,7 @@ def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Acti
     if is_only_held(group, seen):
         return group, ()
     step, stale = common_pin(statuses, group.spec.world_size)
-    if step is not None and group.replicas.bars(step):
+    if step is not None and (group.replicas.bars(step) or is_nan_in_doubt(group, step)):
         return _note(group, missed=True), _unpin({step})
     if (trial := _next_trial(group, step)) is not None:
         return group, (trial,)

@@ -10,9 +10,11 @@ from workers.contract.messages import FailureClass, RankReport
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.group import Group, Observation, Stage, Turn
-from workers.policy.rollback import NEAR_STEPS, abandon, has_tried, keep_good, roll_back, stop_ruined
-from workers.policy.verdict import Verdict, judge
+from workers.policy.rollback import NEAR_STEPS, abandon, count_tries, has_tried, keep_good, roll_back, stop_ruined
+from workers.policy.verdict import Verdict, failed, judge
 
+PATIENCE_STEPS, PATIENCE_S = 100, 600.0  # for a script to restore its weights; learning-rate finders usually make 100 steps in all
+_WEIGHTS = "keepstep:weights"  # in ``Group.nonfinite``
 _MAY_RESTART = (Stage.TRAINING, Stage.FINISHING)
 _HAS_CHOSEN = (Stage.STAGING, Stage.LAUNCHING, Stage.CLOSING, Stage.ENDED)  # its next state, or its outcome
 
@@ -32,12 +34,44 @@ def handle_divergence(group: Group, seen: Observation, now: float) -> Turn | Non
         return None
     ranks = [rank for rank in group.ranks if rank.generation == group.generation]
     nan = _find_in_samples(ranks) or _find_in_checkpoint(group, ranks) or _find_in_metrics(group, ranks)
-    if nan and group.nan_generation != group.generation:
+    if nan and group.nan_generation != group.generation and not _may_recover(group, ranks):
         return None if _saves_good_state(group, seen, nan.step - nan.lag) else _handle_nan(group, nan, now)
     for rise in (agent.status.rise for agent in seen.agents if agent.status):
         if rise and rise.generation > abandoned and (rise.generation, rise.good_step) > group.last_rise and not _had_alarm(group, rise):
             return _handle_rise(group, rise, now)
-    return None
+    return _mention_nan(group, ranks, now)
+
+
+def is_nan_in_doubt(group: Group, step: int) -> bool:
+    """Return whether a rollback may soon abandon ``step``. Its checkpoint could only displace a good one."""
+    return group.nan_generation != group.generation and any(0 < rank.nan_since <= step for rank in group.ranks)
+
+
+def _may_recover(group: Group, ranks: list[RankReport]) -> bool:
+    """Return whether the weights are NaN, but the script may still restore them."""
+    restart, affected = group.spec.restart, [rank for rank in ranks if rank.nan_since]
+    if not affected or restart.stop_on_nan or restart.divergence == "warn":
+        return False
+    if group.stage is not Stage.TRAINING or any(rank.failed_at or failed(rank) for rank in ranks):
+        return False
+    return not any(rank.ended_at or _has_lasted(group, rank) for rank in affected)
+
+
+def _has_lasted(group: Group, rank: RankReport) -> bool:
+    steps, tries = (rank.step or 0) - rank.nan_since, count_tries(group, Cause.NON_FINITE, rank.nan_since)
+    if steps >= PATIENCE_STEPS or tries > 1:  # NaN that makes the ranks hang would otherwise roll back forever
+        return True
+    return not tries and steps * (rank.step_seconds or 0.0) >= PATIENCE_S  # time alone never ends a job
+
+
+def _mention_nan(group: Group, ranks: list[RankReport], now: float) -> Group | None:
+    """Record one event per generation for NaN that causes no alarm so far."""
+    rank = next((rank for rank in ranks if rank.nan_step), None)
+    if rank is None or _WEIGHTS in group.nonfinite or group.nan_generation == group.generation:
+        return None
+    result = f"The script has up to {PATIENCE_STEPS} steps to restore them" if rank.nan_since else "The script has restored them"
+    text = f"the weights of rank {rank.rank} were NaN at step {rank.nan_step}. {result}"
+    return replace(group, nonfinite=(*group.nonfinite, _WEIGHTS)).say(now, Reason.NON_FINITE, text, rank.rank)
 
 
 def _saves_good_state(group: Group, seen: Observation, bad_step: int) -> bool:
@@ -47,23 +81,26 @@ def _saves_good_state(group: Group, seen: Observation, bad_step: int) -> bool:
 
 
 def _find_in_samples(ranks: list[RankReport]) -> _NanFinding | None:
-    first = min((rank for rank in ranks if rank.nan_step), key=lambda rank: rank.nan_step or 0, default=None)
-    if first is None or first.nan_step is None:
+    first = min((rank for rank in ranks if rank.nan_since), key=lambda rank: rank.nan_since, default=None)
+    if first is None:
         return None
-    earliest, step = (first.finite_step or first.restored or 0) + 1, first.nan_step
+    earliest, step = (first.finite_step or first.restored or 0) + 1, first.nan_since
     when = f"became NaN in one of the steps {earliest} to {step}" if earliest < step else f"have been NaN since step {step}"
     return _NanFinding(step, first.rank, f"the weights of rank {first.rank} {when}")
 
 
 def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
     """A large buffer may hold NaN on purpose, so a ruined checkpoint needs two of three more signs."""
-    if not ranks or not group.checkpoints:
+    if not group.checkpoints or not (ranks or group.stage is Stage.SAVING):  # a new coordinator waits for reports, if any can come
         return None
     newest = group.checkpoints[-1]
     if not newest.ruined or newest.generation != group.generation:
         return None
     is_unsampled = all((rank.finite_step or 0) < newest.step for rank in ranks)
-    was_clean = any(not checkpoint.ruined for checkpoint in group.checkpoints)
+    if not is_unsampled and any(rank.nan_step for rank in ranks):  # the samples saw the NaN come and go
+        return None
+    compared = group.checkpoints if ranks else group.checkpoints[-2:]  # lost reports may have cleared older NaN
+    was_clean = any(not checkpoint.ruined for checkpoint in compared)
     if is_unsampled + was_clean + (not newest.finite) < 2:
         return None
     return _NanFinding(newest.step, None, f"the saved arrays have been NaN since step {newest.step} at the latest")
@@ -93,6 +130,7 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Turn:
     if group.spec.restart.divergence == "warn" and not group.spec.restart.stop_on_nan:
         group = keep_good(replace(group, nan_generation=group.generation), good_step)
         return group.say(now, EventReason.DIVERGED, f"{nan.evidence}. The job goes on, because it has `restart.divergence: warn`", nan.rank)
+    group = replace(group, checkpointing=replace(group.checkpointing, missed=False))  # the repeated steps bring that checkpoint
     if group.stage not in _MAY_RESTART:
         group = group.say(now, EventReason.DIVERGED, f"{nan.evidence}. The next start goes back to an earlier checkpoint", nan.rank)
         return abandon(group, verdict.cause, good_step, nan.step)

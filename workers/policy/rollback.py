@@ -22,10 +22,14 @@ from workers.policy.verdict import Verdict
 NEAR_STEPS = 100  # GPUs round differently each time, so a fault of the script may return a little later
 
 
+def count_tries(group: Group, cause: Cause, bad_step: int) -> int:
+    """Return how many rollbacks this fault has had."""
+    return sum(each.cause == cause and not is_past(each, bad_step) for each in group.protection.rollbacks)
+
+
 def has_tried(group: Group, cause: Cause, bad_step: int) -> bool:
     """Return whether ``cause`` has had its rollback. A job earns another once it has gained more steps than the last one has cost."""
-    tries = (each for each in group.protection.rollbacks if each.cause == cause)
-    return any(not is_past(each, bad_step) for each in tries)
+    return count_tries(group, cause, bad_step) > 0
 
 
 def is_past(rollback: Rollback, step: int) -> bool:

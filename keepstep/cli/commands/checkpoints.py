@@ -115,6 +115,8 @@ def _condition(checkpoint: Checkpoint) -> str:
 
 
 def _download(client: Client, job: str, step: CheckpointStep, output: Path | None, as_json: bool) -> None:
+    if step == "latest" and (listed := client.checkpoints(job)) and listed[0]["ruined"]:
+        show.remark(f"step {listed[0]['step']} is ruined by NaN or rolled back, so `latest` skips it. To get it anyway, name its step")
     if output == Path("-"):
         client.read_checkpoint(job, step, sys.stdout.buffer)
         return

@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -172,3 +173,10 @@ def test_an_export_never_uses_a_swapped_scratch_folder(tmp_path: Path, monkeypat
             link.symlink_to(tmp_path / "private")
             (scratch / "result").touch()
         assert (link.is_symlink(), link.exists(), os.listdir(tmp_path / "moved")) == (True, False, [])
+
+
+def test_a_download_says_that_it_skips_nan(stored: Stored, server: Running, tmp_path: Path) -> None:
+    name, records = stored
+    server.control.store.relist(name, [replace(records[1], ruined=True)], ())
+    done = CliRunner().invoke(app, ["checkpoints", "download", name, "latest", "-o", f"{tmp_path}/state.tar"])
+    assert (done.exit_code, "step 20 is ruined by NaN" in done.stderr) == (0, True)

@@ -23,6 +23,8 @@ from keepstep.verification.sketch import Kind, Reading
         pytest.param("aaa", [(1, 1, 1), (1, 1, 2), (1, 1, nan)], True, id="an adapter beside frozen arrays"),
         pytest.param("aa", [(1, 1), (2, 2), (3, nan)], False, id="an empty evaluation"),
         pytest.param("aa", [(1, nan), (1, 2), (1, nan)], False, id="a buffer is reset before the first update"),
+        pytest.param("aa", [(1, 1), (nan, nan), (1, 1)], False, id="restored"),
+        pytest.param("aaa", [(1, 1, 1), (1, nan, nan), (1,)], True, id="a partial sample clears nothing"),
         pytest.param("a", [(nan,), (nan,)], None, id="nothing to compare"),
     ],
 )

@@ -77,6 +77,9 @@ def test_a_retry_skips_states_that_nan_has_ruined(place: Place, marks: list[dict
     assert (child.origin and child.origin.step) == step
     assert ("NaN has ruined the newest state, of step 20" in place.store.events(child.id, 9, None)[0][0].message) == (step != 20)
     assert place.service.retry_starts_from(place.service.job(job.id), 20) is not None
+    if step is not None:
+        follower = place.submit(start_from={"job": job.id})
+        assert ("NaN has ruined the newest state" in place.store.events(follower.id, 9, None)[0][0].message) == (step != 20)
 
 
 @pytest.mark.slow

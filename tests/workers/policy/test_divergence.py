@@ -30,27 +30,38 @@ from workers.contract.protection import Rollback
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.checkpoint_retention import to_prune
+from workers.policy.divergence import handle_divergence
 from workers.policy.group import Group, Stage
 from workers.policy.restart import decide_group
 from workers.policy.rollback import abandon, drop_abandoned, keep_good
 
-RUINED, NAN = replace(committed(40), ruined=True), rank(1, nan_step=38)
+RUINED, NAN = replace(committed(40), ruined=True), rank(1, nan_step=38, step=138)
+FRESH, PASSED = rank(1, nan_step=38, step=137), rank(1, nan_step=38, finite_step=41, step=500)
 METRICS: dict[str, Any] = {"nonfinite": (("loss", 38),), "nonfinite_since": 38}
 ASKS = replace(TRAINS, spec=spec(divergence="roll_back"))
 
 
-def tried(cause: str, group: Group = TRAINS) -> Group:
-    return group.with_protection(rollbacks=(Rollback(cause, 1, GENERATION - 1, 20, 38, is_done=True),))
+def tried(cause: str, group: Group = TRAINS, count: int = 1) -> Group:
+    return group.with_protection(rollbacks=(Rollback(cause, 1, GENERATION - 1, 20, 38, is_done=True),) * count)
 
 
 @pytest.mark.parametrize(
     ("before", "report", "reason"),
     [
         pytest.param(TRAINS, NAN, "RollingBack", id="weights"),
+        pytest.param(TRAINS, FRESH, "Training", id="the script may still restore them"),
+        pytest.param(TRAINS, PASSED, "Training", id="it has"),
+        pytest.param(replace(TRAINS, checkpoints=(committed(20), replace(RUINED, finite=False))), PASSED, "Training", id="after a save"),
+        pytest.param(TRAINS, replace(FRESH, step_seconds=7), "RollingBack", id="slow steps"),
+        pytest.param(tried("non_finite"), replace(FRESH, step_seconds=7), "Training", id="time alone ends no job"),
+        pytest.param(tried("non_finite", count=2), FRESH, "NonFinite", id="hangs have cut both waits short"),
+        pytest.param(TRAINS, ended(1, nan_step=38), "RollingBack", id="the script ends with it"),
+        pytest.param(TRAINS, ended(1, -9, nan_step=38), "RollingBack", id="a kill"),
+        pytest.param(replace(TRAINS, spec=spec(stop_on_nan=True)), FRESH, "RollingBack", id="the job expects none"),
         pytest.param(TRAINS, replace(RAISED, nan_step=38), "RollingBack", id="the script has noticed too"),
         pytest.param(TRAINS.go(Stage.FINISHING, NOW), ended(1, nan_step=40), "RollingBack", id="in the last step"),
         pytest.param(tried("non_finite"), NAN, "NonFinite", id="again"),
-        pytest.param(tried("non_finite"), rank(1, nan_step=500), "RollingBack", id="much later"),
+        pytest.param(tried("non_finite"), rank(1, nan_step=500, step=600), "RollingBack", id="much later"),
         pytest.param(TRAINS, rank(1, **METRICS), "Training", id="only metrics"),
         pytest.param(TRAINS, replace(RAISED, **METRICS), "RollingBack", id="the script fails on them"),
         pytest.param(replace(TRAINS, checkpoints=(committed(20), RUINED)), rank(1), "RollingBack", id="only the checkpoint shows it"),
@@ -129,3 +140,22 @@ def test_only_a_rollback_for_nan_skips_checkpoints_with_nan(cause: Cause, step: 
 def test_the_last_checkpoint_before_an_alarm_stays_despite_older_nan() -> None:
     removed = to_prune(keep_good(TRAINS, 35), found(90).url, NAN_ON_PURPOSE)
     assert [found(step).url in removed for step in (10, 20, 30)] == [False, True, False]
+
+
+@pytest.mark.parametrize("report", [FRESH, PASSED])
+def test_nan_without_a_rollback_gets_one_event(report: RankReport) -> None:
+    seen = ranks_seen(rank(0), report)
+    assert said(decide_group(decide_group(TRAINS, seen, NOW).group, seen, NOW)) == ["NonFinite"]
+
+
+@pytest.mark.parametrize(
+    ("stage", "earlier", "abandons"),
+    [
+        pytest.param(Stage.SAVING, (committed(20),), True, id="it is new"),
+        pytest.param(Stage.SAVING, (committed(10), replace(committed(20), ruined=True)), False, id="the ranks had cleared it"),
+        pytest.param(Stage.TRAINING, (committed(20),), False, id="their reports will come"),
+    ],
+)
+def test_nan_in_a_checkpoint_without_reports_of_ranks(stage: Stage, earlier: Any, abandons: bool) -> None:
+    after = handle_divergence(replace(TRAINS.go(stage, NOW), ranks=(), checkpoints=(*earlier, RUINED)), idle(), NOW)
+    assert (isinstance(after, Group) and after.checkpoint_step == 20) == abandons
