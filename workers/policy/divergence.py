@@ -44,7 +44,9 @@ def handle_divergence(group: Group, seen: Observation, now: float) -> Turn | Non
 
 def is_nan_in_doubt(group: Group, step: int) -> bool:
     """Return whether a rollback may soon abandon ``step``. Its checkpoint could only displace a good one."""
-    return group.nan_generation != group.generation and any(0 < rank.nan_since <= step for rank in group.ranks)
+    if group.nan_generation == group.generation or step == group.step_to_keep:
+        return False
+    return any(0 < rank.nan_since <= step for rank in group.ranks)
 
 
 def _may_recover(group: Group, ranks: list[RankReport]) -> bool:
