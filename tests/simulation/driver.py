@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from typing import Any
 
 from orchestrator.adapters.db.engine import open_engine
@@ -39,6 +40,7 @@ CANCEL_S = 200.0  # within which a job must have ended that was cancelled before
 ROOTS = Roots("/storage/jobs", "/storage/bundles")
 FAILS = ("kill", "kill", "hang", "bug")
 TROUBLES = ("cleaning", "cleaning", "rise", "rise", "leak", "drift", "full", "change", "processes", "power")
+SLOW_FAULTS = ("rise", "flip", "slow", "full")  # they show only in a job that trains undisturbed
 CHANGES = ({"priority": 30}, {"priority": 70}, {"restart.max_infrastructure": 1}, {"restart.max_user_errors": 3})
 
 
@@ -97,6 +99,8 @@ class Run:
         if self.dice.seed % 21 == 5:  # a storm has free nodes to try
             self.cluster.flaws[self.troubles.random.choice([1, "node1"])] = "slow"
         try:
+            if self.dice.seed % 12 == 11 and not self.cluster.labels:
+                self._start_quietly(SLOW_FAULTS[self.dice.seed // 12 % len(SLOW_FAULTS)])
             for _ in range(ROUNDS):
                 self.clock.at += self.dice.between(0.05, 6)
                 self.cluster.advance()
@@ -114,6 +118,41 @@ class Run:
             self.engine.dispose()
 
     # who does what
+
+    def _start_quietly(self, fault: str) -> None:
+        """Train with one fault until KeepStep reacts, so that the storm hits that reaction."""
+        self.dice.faults = False
+        flaws, self.cluster.flaws = self.cluster.flaws, {}
+        spec = {"name": "quiet", "framework": "plain", "command": ["train", str(ENDLESS if fault in ("slow", "full") else 150)]}
+        self.submit(spec | {"resources": {"nodes": 3}, "restart": {"divergence": "roll_back"}})
+        job_id = self.jobs[0]
+        self._wait("a healthy job trains", lambda: (self.job(job_id).step or 0) > 30)
+        group = self.cluster.groups[job_id, 1]
+        match fault:
+            case "rise":
+                group.loss_rises()
+                self._wait("a rise rolls back", lambda: group.group.protection.rollbacks)
+            case "flip":
+                group.bit_flips(1)
+                self._wait("a flipped bit rolls back", lambda: group.group.protection.rollbacks)
+            case "slow":
+                self.cluster.flaws[group.agents[1].node_id] = "slow"
+                self._wait("a job leaves a slow node", lambda: self.job(job_id).turn.node_history.move)
+            case "full":
+                self.cluster.storage.full.add(job_id)
+                self._wait("overdue checkpoints warn", lambda: self.job(job_id).backlog.overdue_since)
+        self.cluster.flaws |= flaws
+        self.dice.faults = True
+
+    def _wait(self, rule: str, holds: Callable[[], object]) -> None:
+        for _ in range(200):
+            self.clock.at += 3
+            self.cluster.advance()
+            self.turn()
+            self.check_now()
+            if holds():
+                return
+        raise Violation(rule)
 
     def _storm(self) -> None:
         random, cluster = self.dice.random, self.cluster
