@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from keepstep.snapshot.format import age_key, folder_name
@@ -11,6 +12,7 @@ from tests.simulation.step_logs import StepLogs
 from workers.contract.agent_messages import CheckpointFound, RestoreTestResult
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord
+from workers.contract.protection import Rollback
 from workers.policy.checkpoint_actions import (
     BytesRead,
     DifferenceNamed,
@@ -40,16 +42,25 @@ class Storage:
     away_until: float = 0.0  # no node can use it
     logs: StepLogs = field(default_factory=StepLogs)
     nan_steps: dict[str, int] = field(default_factory=dict)  # by job: its newest states are NaN from this step on
+    rises: dict[tuple[str, int, int], int] = field(default_factory=dict)  # the last good step, by job, attempt and generation
 
     def found(self, job_id: str) -> tuple[CheckpointFound, ...]:
         """Newest first."""
         records = sorted(self.commits.get(job_id, {}).values(), key=lambda c: age_key(c.step, c.attempt, c.generation), reverse=True)
         return tuple(CheckpointFound(c.url, c.step, ruined=c.ruined, attempt=c.attempt, generation=c.generation) for c in records)
 
-    def newest(self, job_id: str, before: tuple[int, int]) -> int:
-        """Highest step without NaN that was committed by generations before this (attempt, generation)."""
-        good = (c for c in self.commits.get(job_id, {}).values() if not c.ruined)
-        return max((c.step for c in good if (c.attempt, c.generation) < before), default=0)
+    def list_good(self, job_id: str, rollbacks: Sequence[Rollback]) -> list[CheckpointFound]:
+        """Newest first, without NaN and without the steps of a real rise that was rolled back."""
+        good = [c for c in self.found(job_id) if not c.ruined]
+        for each in rollbacks:
+            if each.cause == "loss_rise":
+                good_step = self.rises[job_id, each.attempt, each.generation]
+                good = [c for c in good if c.step <= good_step or (c.attempt, c.generation) > (each.attempt, each.generation)]
+        return good
+
+    def newest(self, job_id: str, rollbacks: Sequence[Rollback], before: tuple[int, int]) -> int:
+        """Highest good step that was committed by generations before this (attempt, generation)."""
+        return max((c.step for c in self.list_good(job_id, rollbacks) if (c.attempt, c.generation) < before), default=0)
 
     def listed(self, url: str, *, expected: bool) -> dict[str, CheckpointRecord]:
         """As the Checkpoints port."""

@@ -115,7 +115,7 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
     if after.state.final and after.ended_at is None:
         raise Violation("a final job has an end")
     # A late report may predate newer commits. But a generation always restores the commits from before its start.
-    restored = storage.newest(after.id, before=(after.attempt, after.generation)) - 1  # a verification repeats one step
+    restored = storage.newest(after.id, after.protection.rollbacks, (after.attempt, after.generation)) - 1  # a verification repeats a step
     if before.step is not None and (after.step is None or after.step < min(before.step, restored)):
         raise Violation(f"a step never goes back further than the newest checkpoint: {before.step} -> {after.step}")
     if after.state is JobState.SUCCEEDED and after.id in storage.nan_steps:

@@ -220,7 +220,7 @@ class SimGroup:
             rank.finite_step = rank.step
 
     def _check_prune(self, urls: tuple[str, ...]) -> None:
-        good = [c for c in self.storage.found(self.spec.job_id) if not c.ruined]
+        good = self.storage.list_good(self.spec.job_id, self.group.protection.rollbacks)
         needed = good[:1]
         if (rise := self.agents[-1].rise) and self.group.last_rise == (rise.generation, rise.bad_step):
             needed += [c for c in good if c.step <= rise.good_step][:1]
@@ -484,6 +484,7 @@ class SimGroup:
         agent = self.agents[-1]
         if agent.living and (step := agent.ranks[0].step) > agent.ranks[0].await_step + RISE_STEPS:
             agent.rise = agent.rise or LossRise(agent.generation, "loss", step - RISE_STEPS, step, 0.1, 5.0)
+            self.storage.rises[self.spec.job_id, self.spec.attempt, agent.generation] = agent.rise.good_step
 
     def bit_flips(self, position: int) -> None:
         if len(self.agents) > 1 and (agent := self.agents[position]).ranks:
