@@ -267,7 +267,7 @@ class Session:
 
     def _take_last(self, is_regular: bool) -> None:
         try:
-            self.snapshots.take(pin=True, is_regular=is_regular)
+            self.snapshots.take(pin=True, is_regular=is_regular, is_final=not self.stop.requested)
         except (*CAPTURE_ERRORS, PatchMismatch) as error:
             if not self.snapshots.is_guarded:
                 raise

@@ -183,17 +183,21 @@ class Snapshots:
         restore, shm = self._environment.restore, self._environment.shm
         return bool(shm and restore and restore.staged and (shm / restore.staged).exists())
 
-    def take(self, pin: bool, is_regular: bool = True) -> None:
+    def take(self, pin: bool, is_regular: bool = True, is_final: bool = False) -> None:
         """Take a snapshot after the last step before a pause or the end. Without room, only warn: an error would save nothing.
 
-        ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step."""
+        ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step.
+        ``is_final``: no resume will repeat the step, so it must get a slot."""
         writer, step = self.writer, self._stage.job_steps
         assert writer is not None
         self.land()
-        if self._reporter.current_phase is RankPhase.SAVE:  # elsewhere, a long wait would count as a hang
+        if self._reporter.current_phase is RankPhase.SAVE and not is_final:  # elsewhere, a long wait would count as a hang
             writer.await_slot(self._reached_step)
         try:
             self._take(pin, is_regular, is_last=True)
+            if is_final and writer.limit and writer.newest < step:
+                writer.make_room()
+                self._take(pin, is_regular, is_last=True)
         except NoRoomForSnapshots as error:
             self._give_up(error)
         if writer.limit and writer.newest < step:

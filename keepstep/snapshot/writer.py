@@ -1,6 +1,7 @@
 """Writes snapshots: it copies the newest training state into shared memory, which outlives the process.
 
 - A pinned slot is never overwritten, nor the newest complete one. For large states, ``slot_rule`` says which slots stay instead.
+  Only the final state of a stage outranks them: see ``make_room``.
 - A slot becomes COMPLETE only after its last byte.
 - The ranks of a node divide the shared arrays among themselves, so that their slots of one step together hold one copy.
 - Memory is reserved before use, so that a full /dev/shm raises OSError instead of causing SIGBUS.
@@ -32,6 +33,7 @@ from keepstep.snapshot.slots import (
     Header,
     discard_newer,
     frozen_in,
+    invalidate,
     slot_path,
 )
 from keepstep.snapshot.third_slot import ThirdSlot
@@ -40,7 +42,7 @@ ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
 ROUND_POLL_S = 0.002
 FOLDER_WAIT_S = 10.0  # for the agent to replace a folder that a cleaner has removed
 UNPIN_WAIT_S = 3.0  # for the coordinator to collect the verdicts on a resume
-HELD_WAIT_S = 120.0  # for the checkpoint of a held step, if the last snapshot needs its slot
+HELD_WAIT_S = 120.0  # for a checkpoint or a round, if the last snapshot needs its slot
 
 
 @dataclass(frozen=True)
@@ -247,6 +249,16 @@ class SnapshotWriter:
         """Wait for the slot of ``held_step`` if no other one is free."""
         if 0 < self.limit < SLOTS and self._choose(pin=True) is None:
             self.await_unpin(held_step, HELD_WAIT_S)
+
+    def make_room(self) -> None:
+        """Wait for a free slot. If none comes, give up the newest unpinned snapshot, or else the oldest pinned one."""
+        deadline = time.monotonic() + HELD_WAIT_S
+        while self._choose(pin=True) is None and time.monotonic() < deadline:
+            time.sleep(ROUND_POLL_S)
+        held = [slot.header for slot in self._slots if slot.header.complete]
+        if held and self._choose(pin=True) is None:
+            unpinned = [header.step for header in held if not header.pinned]
+            invalidate(self._shm, self._place.rank, max(unpinned, default=min(header.step for header in held)))
 
     def await_unpin(self, step: int, limit_s: float = UNPIN_WAIT_S) -> None:
         """Wait while ``step`` is the only pinned one."""

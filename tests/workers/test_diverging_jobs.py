@@ -113,7 +113,7 @@ while run.steps < 130:
     ("case", "changes"),
     [
         ("in place", {"every_steps": 1000}),
-        ("stage", {"every_steps": 1000}),
+        ("stage", {"every_steps": 100}),
         pytest.param("in place", {"verification": "skip", "every_steps": 10}, marks=pytest.mark.exhaustive),
     ],
 )

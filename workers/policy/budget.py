@@ -19,7 +19,8 @@ from workers.contract.messages import Failure, FailureClass, Outcome
 from workers.contract.protection import StartKind
 from workers.policy.causes import Cause
 from workers.policy.group import Group
-from workers.policy.second_try import choose_pause
+from workers.policy.hangs import STOPPED
+from workers.policy.second_try import CRASH_CLASSES, choose_pause, is_tied_to_step
 from workers.policy.verdict import Verdict, secondary
 
 OUT_OF_MEMORY_BUDGET = 3
@@ -111,6 +112,9 @@ def _assess_failure(group: Group, now: float, verdict: Verdict) -> tuple[Failure
     failure = Failure(now, verdict.kind, verdict.cause.value, shorten_signature(verdict.signature), group.reached_step)
     failure = replace(failure, is_drill=verdict.drill is not None, is_excused=verdict.from_outside or _may_be_outage(group, verdict))
     blamed = group.report_of(verdict.rank)
+    is_crash = verdict.kind in CRASH_CLASSES and verdict.cause in CRASHES and not failure.is_excused
+    if is_crash and blamed and blamed.os_state != STOPPED and is_tied_to_step(group, failure, blamed):
+        return replace(failure, rerun_step=blamed.step), 0
     is_error = verdict.kind == FailureClass.USER and verdict.cause in ERRORS
     lacks_room = verdict.kind in (FailureClass.OUT_OF_MEMORY, FailureClass.DISK_FULL) and not verdict.drill
     if not (is_error or lacks_room) or blamed is None or blamed.serves:

@@ -1,6 +1,7 @@
 """PURE: makes the restart after an error of the script a fair test. It waits out a short outage, and runs the failed code again.
 
 That code may follow ``run.step``, as an evaluation does. Only a start from before that step is sure to reach it.
+A crash or hang may come from outside. So it costs no step, and only warns if it is tied to its step.
 """
 
 from __future__ import annotations
@@ -10,14 +11,16 @@ from dataclasses import replace
 
 from keepstep.protocol.verification import SketchHeader
 from keepstep.reasons import EventReason
-from workers.contract.messages import FailureClass, RankReport
+from workers.contract.messages import Failure, FailureClass, RankReport
 from workers.policy.group import Group
 from workers.policy.verification import is_worth_repeating
 
 PAUSE_SHARE = 0.02  # of the time that the job has trained since its last error
 LONGEST_PAUSE_S = 180.0
+SHORTEST_PERIOD = 10  # steps; unrelated crashes would often fit a shorter one
+CRASH_CLASSES = (FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN)
 SKIPPED = (
-    "The script had an error after step {step}, and its restart may have skipped the code that failed, such as an evaluation or a save. "
+    "The script failed after step {step}, and its restart may have skipped the code that failed, such as an evaluation or a save. "
     "See `keepstep incidents {job}`, and check the results"
 )
 
@@ -31,11 +34,21 @@ def choose_pause(group: Group, blamed: RankReport, now: float) -> int:
     return int(min(LONGEST_PAUSE_S, PAUSE_SHARE * min([trained_s, *since_errors])))
 
 
+def is_tied_to_step(group: Group, crash: Failure, blamed: RankReport) -> bool:
+    """Return whether a crash has returned after the same step, or after three multiples of a period in a row. ``group`` lacks it."""
+    step = crash.step
+    if not step or not blamed.step or blamed.step < step - 1 or blamed.restored is None:  # other ranks may be a step ahead
+        return False
+    earlier = {f.step for f in group.failures if f.step and f.signature == crash.signature and not f.is_excused}
+    periods = (step - other for other in earlier if step - other >= SHORTEST_PERIOD)
+    return step in earlier or any(step - 2 * period in earlier and step % period <= 1 for period in periods)  # loops count from 0 or 1
+
+
 def choose_rerun_base(group: Group, newest_step: int, headers: Collection[SketchHeader]) -> int | None:
     """Return the older step from which the failed code runs again, if ``newest_step`` could skip it.
 
     ``headers``: the sketches of the older states that can be restored. Only an error that the job has had before is worth a long way."""
-    errors = {f.signature for f in group.failures if f.rerun_step == newest_step}
+    errors = {f.signature for f in group.failures if f.rerun_step == newest_step and f.kind not in CRASH_CLASSES}
     was_repeating = group.restore is not None and group.restore.newest_step == newest_step
     has_new_incident = group.recovery is not None and group.recovery.incident.generation == group.generation
     if not errors or (was_repeating and not has_new_incident):  # ``abandon_repeat`` costs no budget, so it must not loop

@@ -105,6 +105,15 @@ def test_the_last_step_takes_the_safe_one_s_slot_only_once_all_ranks_have_a_newe
     assert rank.steps() == [10, 12, 14]
 
 
+def test_the_final_state_replaces_a_step_whose_round_never_ends(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
+    rank.train_to(3, safe=True)
+    assert rank.train_to(14, safe=False) == [3, 4, 10]
+    monkeypatch.setattr("keepstep.snapshot.writer.ROUND_WAIT_S", 0.0)
+    monkeypatch.setattr("keepstep.snapshot.writer.HELD_WAIT_S", 0.0)
+    rank.run._session.finish()
+    assert rank.steps() == [3, 10, 14]
+
+
 def test_ranks_that_skipped_different_snapshots_hand_the_same_one_to_the_next_stage() -> None:
     store = pytest.importorskip("torch.distributed").HashStore()
     ranks = [Handover(0, 0.0, snapshot=last, fallback=last, agreed=agreed) for last, agreed in ((8, 7), (9, 7), (7, 5))]

@@ -59,7 +59,7 @@ def test_a_stop_waits_for_the_last_repeated_step(shm: Path) -> None:
 
 
 @pytest.mark.parametrize("is_released", [True, False])
-def test_the_last_snapshot_waits_for_the_held_slot_or_warns(shm: Path, monkeypatch: pytest.MonkeyPatch, is_released: bool) -> None:
+def test_a_stop_waits_for_the_held_slot_or_warns(shm: Path, monkeypatch: pytest.MonkeyPatch, is_released: bool) -> None:
     train(shm, 0, 9)
     pin(shm, [0], 9)
     run = plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": 9, "source": "memory"}), KEEPSTEP_VERIFIES="False")
@@ -71,9 +71,34 @@ def test_the_last_snapshot_waits_for_the_held_slot_or_warns(shm: Path, monkeypat
         threading.Timer(0.1, unpin, (shm, [0], 9)).start()
     else:
         monkeypatch.setattr("keepstep.snapshot.writer.HELD_WAIT_S", 0.0)
+    run._session.stop.requested = run._session.stop.seen = True
     run._session.finish()
     assert max(header.step for *_, header in headers(shm, [0])) == (12 if is_released else 10)
     assert ("Step 12 is not saved" in note_texts(shm, "SnapshotsDegraded")) != is_released
+
+
+@pytest.mark.parametrize(
+    ("slots", "pinned", "released", "expected"),
+    [(3, (8, 9), 8, [9, 10, 12]), (3, (8, 9), None, [8, 9, 12]), (2, (8,), None, [8, 12]), (2, (8, 9), None, [9, 12])],
+)
+def test_the_final_state_gets_a_slot_whatever_is_pinned(
+    shm: Path, monkeypatch: pytest.MonkeyPatch, slots: int, pinned: tuple[int, ...], released: int | None, expected: list[int]
+) -> None:
+    train(shm, 0, 9)
+    for step in pinned:
+        pin(shm, [0], step)
+    run = plain_run(shm, KEEPSTEP_RESTORE=json.dumps({"step": 9, "source": "memory"}), KEEPSTEP_VERIFIES="False")
+    run.restore(state={"weights": np.ones((40, 40))})
+    run._session.snapshots.writer.limit = slots
+    for _ in range(3):
+        run.step()
+    if released:
+        threading.Timer(0.1, unpin, (shm, [0], released)).start()
+    else:
+        monkeypatch.setattr("keepstep.snapshot.writer.HELD_WAIT_S", 0.0)
+    run._session.finish()
+    assert sorted(header.step for *_, header in headers(shm, [0]) if header.complete) == expected
+    assert "is not saved" not in note_texts(shm, "SnapshotsDegraded")
 
 
 def test_another_result_names_its_part(shm: Path) -> None:

@@ -46,6 +46,7 @@ FAILED_READ, FULL_DISK = "OSError(errno.EIO, 'Input/output error')", "OSError(er
         pytest.param("run.steps == 1 > first", "KeyError('lable')", ("SUCCEEDED", 1, 30, True), "code 0", id="no older snapshot"),
         pytest.param("run.steps > first", "KeyError('lable')", ("FAILED", 3, 3, True), "after each step", id="typo after run.step"),
         pytest.param("run.steps == 7 * (generation + 1)", "MemoryError", ("SUCCEEDED", 4, 30, False), "code 0", id="leak"),
+        pytest.param("run.steps == 20 > first", "os.kill(os.getpid(), 11)", ("SUCCEEDED", 2, 30, True), "code 0", id="segfault"),
         pytest.param("run.steps == 7", FULL_DISK, ("LOST", 2, 7, False), "Free some space", id="full disk"),
     ],
 )

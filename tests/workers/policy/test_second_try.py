@@ -12,9 +12,12 @@ from keepstep.protocol.verification import SketchHeader, Verification
 from tests.workers.make import GENERATION, NOW, RAISED, error, group, held, look, rank, ranks_seen, recovery, spec, status
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import Failure, FailureClass
+from workers.policy.budget import charge
+from workers.policy.causes import Cause
 from workers.policy.ending import finish
 from workers.policy.group import Group, Stage
 from workers.policy.restart import decide_group
+from workers.policy.verdict import Verdict
 
 AUTO = spec(max_user_errors="auto")
 EARLIER = Failure(NOW - 600, FailureClass.USER, "exception", "ValueError", 20)
@@ -33,6 +36,7 @@ def count_warnings(after: Group) -> int:
         pytest.param(39, {}, 39, id="one step"),
         pytest.param(39, {"failures": (EARLIER,)}, 40, id="an error that is over"),
         pytest.param(39, {"failures": (replace(ERROR, rerun_step=41),)}, 40, id="repeated anyway"),
+        pytest.param(39, {"failures": (replace(ERROR, kind=FailureClass.INFRASTRUCTURE),)}, 40, id="a crash costs no step"),
         pytest.param(30, {}, 40, id="too costly for a first error"),
         pytest.param(30, {"failures": (EARLIER, ERROR)}, 30, id="but not if it returns"),
         pytest.param(39, {"restore": REPEAT, "recovery": recovery()}, 40, id="the step cannot be repeated"),
@@ -91,3 +95,31 @@ def test_code_that_lacked_memory_runs_again_at_once() -> None:
     seen = ranks_seen(rank(0, step=41), replace(RAISED, error=error("MemoryError", ""), step_seconds=1e9))
     after = decide_group(group(Stage.TRAINING), seen, NOW).group
     assert (after.failures[-1].rerun_step, after.not_before) == (40, NOW)
+
+
+SEGFAULT = Verdict(FailureClass.INFRASTRUCTURE, Cause.SIGNAL, 0, "", "signal SIGSEGV", NOW, signal=11)
+HANG = Verdict(FailureClass.UNKNOWN, Cause.HANG, 0, "", "hang at evaluate", NOW)
+
+
+@pytest.mark.parametrize(
+    ("verdict", "steps", "facts", "warnings"),
+    [
+        pytest.param(SEGFAULT, (40,), {}, 0, id="once"),
+        pytest.param(SEGFAULT, (40, 40), {}, 1, id="again after the repeated step"),
+        pytest.param(SEGFAULT, (40, 40), {"step": None}, 0, id="during the restart"),
+        pytest.param(SEGFAULT, (20, 30, 33, 40), {}, 1, id="every 10 steps"),
+        pytest.param(HANG, (14, 27, 40), {}, 1, id="every 13 steps, counted from 0"),
+        pytest.param(SEGFAULT, (7, 20, 31, 40), {}, 0, id="at random"),
+        pytest.param(SEGFAULT, (16, 28, 40), {}, 0, id="by a timer"),
+        pytest.param(SEGFAULT, (34, 37, 40), {}, 0, id="in quick succession"),
+        pytest.param(HANG, (40, 40), {"os_state": "T"}, 0, id="SIGSTOP"),
+        pytest.param(replace(SEGFAULT, signal=9), (40, 40), {}, 0, id="SIGKILL"),
+        pytest.param(replace(HANG, drill="hang"), (40, 40), {}, 0, id="drills"),
+    ],
+)
+def test_a_skipped_crash_warns_if_it_recurs(verdict: Verdict, steps: tuple[int, ...], facts: dict[str, Any], warnings: int) -> None:
+    after = group(Stage.TRAINING, restore=NEWEST, reports_steps=True)
+    for step in steps:
+        after, _ = charge(replace(after, best_step=step, ranks=(rank(0, **{"step": step, "restored": 0} | facts),)), NOW, verdict)
+    seen = ranks_seen(*(rank(i, step=41, restored=40) for i in (0, 1)))
+    assert count_warnings(decide_group(after, seen, NOW).group) == warnings
