@@ -39,6 +39,7 @@ class ReplicaDigest:
     occasion: Occasion = Occasion.TRAINING
     fingerprinted: int = 0  # arrays that were digested on a device, or a digest of the sampled paths. Values compare only if this is equal
     separate_from: int | None = None  # from this step on, each snapshot holds the rank's whole replica
+    stage_start: int = 0  # the job's step before this stage
 
 
 RankDigests = tuple[tuple[ReplicaDigest, tuple[int, ...]], ...]  # each digest with its ranks

@@ -11,7 +11,7 @@ from keepstep.frameworks.registry import Adapter
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.protocol.replicas import EARLY_STEPS, Occasion, ReplicaDigest, digest_bytes, publish_digest
+from keepstep.protocol.replicas import EARLY_STEPS, ArrayDigests, Occasion, ReplicaDigest, digest_bytes, publish_digest
 from keepstep.snapshot.digests import digest_arrays
 from keepstep.snapshot.elastic import same
 from keepstep.snapshot.own_state import OwnState
@@ -52,6 +52,9 @@ class Replica:
         if self._exists and self.separate_from is None and self._separation and self._separation.exists():
             self.separate_from = self._stage.job_steps
         own.has_own_replica |= self.separate_from is not None
+        if not (self._exists or self._published) and self._stage.stepped and self._separation and self._separation.exists():
+            with contextlib.suppress(OSError):  # the order was meant for an earlier stage, but all checkpoints wait for an answer
+                self._announce({}, Occasion.TRAINING, 0, self._stage.job_steps)
 
     def check_snapshot(self, shared: dict[str, Any], may_be_stored: bool, is_regular: bool = True) -> float:
         """Publish a digest if this snapshot needs one, and return the seconds. Call it before the snapshot is complete."""
@@ -81,9 +84,13 @@ class Replica:
             return
         arrays, fingerprinted = digest_arrays([(path.removeprefix("/"), array) for path, array in leaves])
         arrays[OTHER_VALUES] = digest_bytes(json.dumps(skeleton).encode())
+        self._announce(arrays, Occasion.EDITED if is_edited else self._find_occasion(), fingerprinted, self.separate_from)
+
+    def _announce(self, arrays: ArrayDigests, occasion: Occasion, fingerprinted: int, separate_from: int | None) -> None:
+        assert self._shm is not None
+        step, start = self._stage.job_steps, self._stage.steps_elsewhere or 0
         value = digest_bytes(json.dumps(arrays).encode())
-        occasion = Occasion.EDITED if is_edited else self._find_occasion()
-        self._published = ReplicaDigest(self._place.generation, self._stage.job_steps, value, occasion, fingerprinted, self.separate_from)
+        self._published = ReplicaDigest(self._place.generation, step, value, occasion, fingerprinted, separate_from, start)
         publish_digest(self._shm, self._place.rank, self._published, arrays)
 
     def _find_occasion(self) -> Occasion:

@@ -126,6 +126,7 @@ class Session:
         self.snapshots.land()
         if not self.stage.weights.changed_since_step():
             self.save_last_step(is_regular=False)
+            self.snapshots.digest_last_step()  # the checkpoints of later stages hold it
         self._hand_over()
         self._new_stage(self.stage.job_steps)
         self._has_ended_stage = True

@@ -206,9 +206,13 @@ class Snapshots:
     def pin_newest(self) -> None:
         """Keep the newest snapshot for a checkpoint. Call ``land`` first."""
         assert self.writer is not None
-        if self.writer.newest == self._stage.job_steps and self._stage.stepped:
-            self._replica.check_last_step()
+        self.digest_last_step()
         self.writer.pin_newest()
+
+    def digest_last_step(self) -> None:
+        """Have the replicas in an ordinary snapshot of the last step compared. Call ``land`` first."""
+        if self.writer is not None and self.writer.newest == self._stage.job_steps and self._stage.stepped:
+            self._replica.check_last_step()
 
     def _give_up(self, error: NoRoomForSnapshots) -> None:
         assert self.writer is not None

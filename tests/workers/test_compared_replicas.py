@@ -83,6 +83,22 @@ assert all(weight.equal(saved[name]) for name, weight in ddp.module.named_parame
 train(ddp, optimizer, 21)
 run.step()
 """
+TWO_STAGES = """
+import glob, os, time, torch, keepstep
+run = keepstep.start()
+ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+run.restore(model=ddp)
+while run.steps < 2:
+    ddp.module.weight.data += run.rank
+    run.step()
+run.restore(shard=torch.nn.Linear(4, 4))
+while not os.path.exists(os.environ["KEEPSTEP_SHM"] + "/separate-replicas"):
+    time.sleep(0.01)
+while run.steps < 3:
+    run.step()
+while not glob.glob("../checkpoints/step-*/manifest.json"):
+    time.sleep(0.01)
+"""
 Train = Callable[..., Group]
 
 
@@ -171,3 +187,17 @@ def test_state_that_differs_on_purpose_gives_no_alarm(train: Train, case: str) -
     group = train(case)
     assert (list_alarms(group), group.incidents) == ([], ())
     assert any(event.reason == EventReason.RESIZE_REFUSED for event in group.events) == (case == "subgroups")
+
+
+def test_a_difference_at_the_end_of_a_stage_costs_a_sharded_one_no_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from tests.workers.local_group import coordinated
+
+    async def main() -> Group:
+        spec = led_spec(tmp_path, 2, processes_per_node=1, framework="pytorch", strategy="ddp", every_steps=4)
+        async with coordinated(spec, monkeypatch, TWO_STAGES) as local:
+            await local.until(lambda: local.coordinator.group.stage is Stage.ENDED, 240)
+            return local.coordinator.group
+
+    group = asyncio.run(main())
+    assert (group.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 5), [event.message for event in group.events]
+    assert [incident.cause for incident in group.incidents] == ["replicas_unsaved"]

@@ -23,6 +23,7 @@ class Difference:
     evidence: str = ""  # empty until the arrays are named
     separate_from: int | None = None  # see ``ReplicaDigest``, for all ranks
     found_at: float = 0.0
+    stage_is_unsaved: bool = False  # it ended before its replicas were separate, and later snapshots carry its mixed state
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from workers.policy.checkpoint_actions import DifferenceNamed, NameDifference, S
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, all_stopped, holders
 from workers.policy.inheriting import drop_stale, has_inherited, lineages
 from workers.policy.replica_state import Difference, Remedy
-from workers.policy.rollback import abandon, keep_good, roll_back
+from workers.policy.rollback import NEAR_STEPS, abandon, keep_good, roll_back
 from workers.policy.verdict import Verdict
 
 Digests = Mapping[ReplicaDigest, list[int]]  # of one step, with their ranks
@@ -32,7 +32,7 @@ SCRIPT = (
     "Then train again from {agreed}"
 )
 EDITED = "step {step} is not saved, because the script changed the weights of only some ranks after it. Change them on all ranks"
-UNSAVED = "the script ended before its differing replicas were saved, so KeepStep repeats the steps since the last checkpoint to save them"
+UNSAVED = "a training ended before its differing replicas were saved, so KeepStep repeats the steps since the last checkpoint to save them"
 UNCOMPARED = ". Its replicas were not compared in full, because the ranks had ended. If you doubt it, use an earlier checkpoint"
 SEPARATING_S = 60.0  # ranks that train on for this long without separate snapshots cannot take them, as for lack of memory
 
@@ -79,8 +79,8 @@ def compare_replicas(group: Group, seen: Observation, now: float) -> tuple[Group
                 group = abandon(group, Cause.REPLICAS_DIFFER, step - 1, step)
     if (found := group.replicas.difference) is None:
         return group, ()
-    if found.separate_from is None:
-        group = group.with_replicas(difference=replace(found, separate_from=_find_separation(by_step, group.spec.world_size)))
+    if found.separate_from is None and not found.stage_is_unsaved:
+        group = group.with_replicas(difference=_follow_separation(group, found, by_step, now))
     task = NameDifference(found.step, found.ranks)
     return group, () if found.evidence or task in seen.tasks else (task,)
 
@@ -140,11 +140,17 @@ def _may_repair(group: Group) -> bool:
     return not group.replicas.blames_script and all(step <= _stored_step(group) for step in repaired[-1:])
 
 
-def _find_separation(by_step: Mapping[int, Digests], world_size: int) -> int | None:
-    """Return the step from which all ranks save their whole replica. None until they do."""
-    pairs = (pair for digests in by_step.values() for pair in digests.items())
-    steps = {rank: digest.separate_from for digest, ranks in pairs if digest.separate_from is not None for rank in ranks}
-    return max(steps.values()) if len(steps) >= world_size else None
+def _follow_separation(group: Group, found: Difference, by_step: Mapping[int, Digests], now: float) -> Difference:
+    """Add the step from which all ranks save their whole replica, or that they got the order just too late for their stage."""
+    pairs = (pair for step in sorted(by_step, reverse=True) for pair in by_step[step].items())
+    oldest = {rank: digest for digest, ranks in pairs if digest.separate_from is not None for rank in ranks}
+    if len(oldest) < group.spec.world_size:
+        return found
+    start = max(digest.stage_start for digest in oldest.values())
+    has_ended_soon = start <= found.step + NEAR_STEPS or now < found.found_at + SEPARATING_S
+    if start >= found.step and has_ended_soon and _may_repeat(group, found):
+        return replace(found, stage_is_unsaved=True)
+    return replace(found, separate_from=max(digest.separate_from or 0 for digest in oldest.values()))
 
 
 def name_arrays(ours: Mapping[str, int], theirs: Mapping[str, int]) -> str:
@@ -188,12 +194,17 @@ def repair_replicas(group: Group, now: float) -> Decision | None:
     return roll_back(group, now, verdict, found.step - 1, found.step)
 
 
+def _may_repeat(group: Group, found: Difference) -> bool:
+    """Return whether a repeat would help. It has ``SeparateReplicas`` from its start."""
+    return found.remedy is Remedy.SEPARATE and not (group.spec.trial or (group.restore and group.restore.separates_replicas))
+
+
 def _ends_unsaved(group: Group, found: Difference) -> bool:
-    """Return whether the script has finished too soon for ``SeparateReplicas``. A repeat has that order from its start."""
-    if found.remedy is not Remedy.SEPARATE or group.spec.trial or (group.restore and group.restore.separates_replicas):
+    """Return whether the script or a stage has finished too soon for ``SeparateReplicas``."""
+    if not _may_repeat(group, found):
         return False
     early = [rank for rank in group.ranks if rank.exit_code == 0 and (rank.step_at or 0.0) < found.found_at + SEPARATING_S]
-    return len(early) == group.spec.world_size and group.replicas.bars(group.best_step or 0)
+    return found.stage_is_unsaved or (len(early) == group.spec.world_size and group.replicas.bars(group.best_step or 0))
 
 
 def separate_replicas(group: Group, seen: Observation) -> tuple[SeparateReplicas, ...]:

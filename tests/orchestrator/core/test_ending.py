@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from orchestrator.core.actions import EndGroup
-from orchestrator.core.claims import Turn
+from orchestrator.core.claims import SnapshotSite, Turn
+from orchestrator.core.kept_snapshots import tend_snapshots
 from orchestrator.core.lifecycle import END_MARGIN_S, NEVER_ANSWERED_S
 from orchestrator.core.model import World
 from orchestrator.core.scheduling.requests import holder
@@ -184,3 +185,10 @@ def test_the_scheduler_does_not_count_on_a_job_that_waits_for_storage(state: A) 
 def test_how_long_an_outage_keeps_other_jobs_out(reason: str, first_s: float, last_s: float, waits: bool, must_leave: bool) -> None:
     before = replace(running(), reason=reason, turn=Turn(unable_to_save=(NOW - first_s, NOW - last_s)))
     assert has_overstayed(look(before, attempt(), seen(waits_for_storage=waits)).job, NOW) is must_leave
+
+
+@pytest.mark.parametrize("unsaved", ["step 40: the checkpoint is damaged", None])
+def test_a_forced_preemption_keeps_the_snapshots_that_it_could_not_save(unsaved: str | None) -> None:
+    before = replace(running(), turn=Turn(site=SnapshotSite(1, 0, ("a",))))
+    step = look(before, attempt(A.ENDING, reason="Preempted"), ended(Outcome.STOPPED, reason="Stopped", unsaved=unsaved))
+    assert [action.keep_snapshots for action in tend_snapshots(step, (), NOW).actions] == [bool(unsaved)]

@@ -140,3 +140,14 @@ def test_a_script_that_ends_unsaved_repeats_once(separate_from: int | None, age_
     state = ReplicaState(Difference(GENERATION, 38, (0, 1), SEPARATE, evidence="named", separate_from=separate_from, found_at=NOW - age_s))
     before = group(Stage.TRAINING, training=True, replicas=state, restore=replace(MEMORY_40, step=30, separates_replicas=is_repeat))
     assert (decide_group(before, look(status(0, ended(0)), status(1, ended(1))), NOW).reason == "RollingBack") is repeats
+
+
+@pytest.mark.parametrize(
+    ("stage_start", "age_s", "is_repeat", "repeats"),
+    [(37, 1, False, False), (38, 99, False, True), (400, 1, False, True), (400, 99, False, False), (38, 1, True, False)],
+)
+def test_a_stage_that_ends_unsaved_repeats_once(stage_start: int, age_s: float, is_repeat: bool, repeats: bool) -> None:
+    state = ReplicaState(Difference(GENERATION, 38, (0, 1), SEPARATE, evidence="named", found_at=NOW - age_s))
+    before = group(Stage.TRAINING, training=True, replicas=state, restore=replace(MEMORY_40, step=30, separates_replicas=is_repeat))
+    decision = decide_group(before, pinned("aa", 500, separate_from=500, stage_start=stage_start), NOW)
+    assert (decision.reason == "RollingBack", SaveCheckpoint(GENERATION, 500) in decision.actions) == (repeats, not repeats)
