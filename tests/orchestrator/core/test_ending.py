@@ -188,7 +188,8 @@ def test_how_long_an_outage_keeps_other_jobs_out(reason: str, first_s: float, la
 
 
 @pytest.mark.parametrize("unsaved", ["step 40: the checkpoint is damaged", None])
-def test_a_forced_preemption_keeps_the_snapshots_that_it_could_not_save(unsaved: str | None) -> None:
+@pytest.mark.parametrize("reason", ["Preempted", "SuspendRequested"])
+def test_a_job_that_leaves_keeps_the_snapshots_that_it_could_not_save(unsaved: str | None, reason: str) -> None:
     before = replace(running(), turn=Turn(site=SnapshotSite(1, 0, ("a",))))
-    step = look(before, attempt(A.ENDING, reason="Preempted"), ended(Outcome.STOPPED, reason="Stopped", unsaved=unsaved))
+    step = look(before, attempt(A.ENDING, reason=reason), ended(Outcome.STOPPED, reason="Stopped", unsaved=unsaved))
     assert [action.keep_snapshots for action in tend_snapshots(step, (), NOW).actions] == [bool(unsaved)]
