@@ -72,6 +72,7 @@ NOTABLE: dict[str, Notable] = {
 }
 ENDED_BY: dict[str, str] = {
     EventReason.SAVING_OVERDUE: EventReason.SAVING_RESUMED,
+    EventReason.CHECKPOINT_FAILED: EventReason.CHECKPOINT_COMMITTED,
     **dict.fromkeys((EventReason.FAILURE, Reason.GROUP_LOST, Reason.UNREACHABLE), EventReason.RECOVERED),
 }
 TROUBLE = [str(reason) for reason, notable in NOTABLE.items() if notable.tone in (Tone.WARNING, Tone.BAD)]
@@ -92,7 +93,7 @@ class FeedItem:
     actor: str = ""
     source: str = CONTROL
     count: int = 1  # in an overview: of the events for which this newest one stands
-    is_over: bool = False  # in an overview: a later event has ended it
+    is_over: bool = False  # in an overview: nobody has to act any more
 
 
 @dataclass(frozen=True)
@@ -112,13 +113,13 @@ def reasons(*topics: Topic) -> list[str]:
 
 
 def rank_overview(newest: Sequence[FeedItem]) -> list[FeedItem]:
-    """Return the trouble that matters most first. ``newest``: one item per job and reason, and one per reason of nodes."""
+    """Return the trouble that matters most first. ``newest``: one item per job and reason, and up to two per reason of nodes."""
     times = {(item.job_id, item.reason): item.at for item in newest}
 
     def is_over(item: FeedItem) -> bool:
         trains_again = NOTABLE[item.reason].topic is Topic.FAILURES and item.state in (JobState.RUNNING, JobState.SUCCEEDED)
         has_ended = times.get((item.job_id, ENDED_BY.get(item.reason, "")), 0.0) > item.at
-        return has_ended or (trains_again and item.reason != Reason.UNREACHABLE)  # an unreachable job keeps its state
+        return item.is_over or has_ended or (trains_again and item.reason != Reason.UNREACHABLE)  # an unreachable job keeps its state
 
     def order(item: FeedItem) -> tuple[float, ...]:
         is_final = item.state is not None and item.state.final

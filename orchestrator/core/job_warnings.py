@@ -39,7 +39,7 @@ def of_job(job: Job, warnings: Sequence[Event]) -> list[Event]:
     return first + [replace(each, message=f"This is over: {each.message}") if _is_over(each, job, warnings) else each for each in newest]
 
 
-def _is_cured(reason: str, job: Job, warnings: Sequence[Event]) -> bool:
+def is_cured(reason: str, job: Job, warnings: Sequence[Event]) -> bool:
     """Return whether each warning of this reason had its own rollback, and the job has come past all of them."""
     rollbacks = (each for each in job.protection.rollbacks if each.is_done and each.cause in CURED_BY[reason])
     passed = (each for each in rollbacks if job.state is JobState.SUCCEEDED or is_past(each, job.best_step or 0))
@@ -49,7 +49,7 @@ def _is_cured(reason: str, job: Job, warnings: Sequence[Event]) -> bool:
 
 def _is_over(warning: Event, job: Job, warnings: Sequence[Event]) -> bool:
     if warning.reason in CURED_BY:
-        return _is_cured(warning.reason, job, warnings)
+        return is_cured(warning.reason, job, warnings)
     since = job.backlog.overdue_since
     return warning.reason == EventReason.SAVING_OVERDUE and (since is None or warning.at < since)
 

@@ -36,4 +36,6 @@ def row(item: FeedItem, now: float) -> Row:
     time, notable = local(item.at), NOTABLE.get(item.reason)
     day = {0: "Today", 1: "Yesterday"}.get((local(now).date() - time.date()).days, f"{time:%A, %b} {time.day}, {time.year}")
     shape, title = (SHAPES[notable.tone], notable.title) if notable else ("", item.reason)
+    if item.is_over:
+        shape = SHAPES[Tone.GOOD]
     return Row(item, day, f"{time:%b} {time.day}", f"{time:%H:%M:%S}", shape, title, "" if item.actor == KEEPSTEP else item.actor)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from typing import Any
 
 from sqlalchemy import ColumnElement, Engine, Select, Table, exists, false, func, or_, select, true
@@ -10,7 +11,7 @@ from sqlalchemy import ColumnElement, Engine, Select, Table, exists, false, func
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.engine import reading
 from orchestrator.adapters.db.tables import EVENTS, JOBS, NODE_EVENTS
-from orchestrator.core.feed import ENDED_BY, NOTABLE, TROUBLE, FeedItem, Summary, Tone, Topic, rank_overview, reasons
+from orchestrator.core.feed import ENDED_BY, NOTABLE, TROUBLE, FeedItem, Summary, Tone, Topic, reasons
 from orchestrator.core.states import JobState
 
 MAX_GROUPS = 500
@@ -42,15 +43,21 @@ class SqlFeed:
         items.sort(key=_key, reverse=True)
         return items[:limit], cursors.encode("events of the feed", _key(items[limit - 1])) if len(items) > limit else None
 
-    def overview(self, since: float) -> list[FeedItem]:
-        """Return the trouble after the Unix time ``since``, with each repeated event once."""
-        wanted = EVENTS.c.reason.in_([*TROUBLE, *map(str, ENDED_BY.values())]), EVENTS.c.at > since, *self._events
+    def list_trouble(self, since: float, healthy_nodes: Collection[str]) -> list[FeedItem]:
+        """Return what ``rank_overview`` needs, after the Unix time ``since``. The trouble of ``healthy_nodes`` is over."""
+        other = EVENTS.alias()
+        troubled_jobs = select(other.c.job_id).where(other.c.reason.in_([*map(str, ENDED_BY)]), other.c.at > since)
+        ends_trouble = EVENTS.c.reason.in_([*map(str, ENDED_BY.values())]) & EVENTS.c.job_id.in_(troubled_jobs)
+        wanted = EVENTS.c.reason.in_(TROUBLE) | ends_trouble, EVENTS.c.at > since, *self._events
         of_jobs = _grouped(EVENTS, wanted, EVENTS.c.job_id).add_columns(JOBS.c.name, JOBS.c.state).join(JOBS, JOBS.c.id == EVENTS.c.job_id)
-        of_nodes = _grouped(NODE_EVENTS, (NODE_EVENTS.c.reason.in_(_NODE_TROUBLE), NODE_EVENTS.c.at > since))
+        of_nodes = NODE_EVENTS.c.reason.in_(_NODE_TROUBLE), NODE_EVENTS.c.at > since
+        is_healthy = func.coalesce(NODE_EVENTS.c.node, "").in_(healthy_nodes)
         with reading(self._engine) as connection:
             items = [_of_job(e, e.repeats) for e in connection.execute(of_jobs)]
-            items += [_of_node(e, e.repeats) for e in connection.execute(of_nodes)]
-        return rank_overview(items)
+            for is_over, nodes in ((True, is_healthy), (False, ~is_healthy)):
+                found = connection.execute(_grouped(NODE_EVENTS, (*of_nodes, nodes)))
+                items += [replace(_of_node(e, e.repeats), is_over=is_over) for e in found]
+        return items
 
     def summary(self, since: float) -> Summary:
         """Count what happened after the Unix time ``since``."""

@@ -11,14 +11,21 @@ from keepstep.protocol.verification import Verification
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Event
 from orchestrator.core.nodes.plan import NodePlan
-from orchestrator.core.nodes.records import NodeEvent
+from orchestrator.core.nodes.records import NodeChange, NodeEvent, NodeRecord
 from orchestrator.core.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
+from tests.orchestrator import make
 from tests.orchestrator.store.values import incident
 from workers.contract.messages import FollowUp
+from workers.contract.protection import Rollback
 
-RARE = {7: "Diverged", 50: "SavingOverdue", 51: "SavingResumed"} | dict.fromkeys(range(100, 130), "Slowdown")
+RARE = {7: "Diverged", 49: "CheckpointFailed", 50: "SavingOverdue", 51: "SavingResumed"} | dict.fromkeys(range(100, 130), "Slowdown")
+
+
+def list_overview(html: str) -> list[str]:
+    rows = re.findall(r'<tr id="overview-.*?</td>\s*<td>(.*?)</td>', html, re.DOTALL)
+    return [" ".join(re.sub("<[^>]*>", "", row).split()) for row in rows]
 
 
 @pytest.mark.slow
@@ -35,13 +42,18 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
         losses += [NodeEvent(f"n{n}", at, "NodeLost", "gone")] * (n % 4 == 0)
     incidents[-1] = replace(incidents[-1], verification=Verification.DIFFERS, verification_detail="`model` differs")
     events.append(Event(job.id, at, "ResumeDiffers", "`model` differs. Check it"))
+    events.append(Event(job.id, at - 1, "ReplicasDiffer", "", attempt=1, generation=9))
+    repair = Rollback("replicas_differ", 1, 9, good_step=50, bad_step=60, is_done=True)
+    job = replace(job, best_step=1000, protection=replace(job.protection, rollbacks=(repair,)))
     control.store.save_step(JobStep(job, None, tuple(events), incidents=tuple(incidents)), fence)
-    control.store.nodes.save(NodePlan(events=losses), fence)
+    returned = [NodeChange(NodeRecord(name, make.node(name), at), at) for name in ("n0", "n396")]
+    for change in returned:
+        change.set(ids=(change.record.seen.id,))
+    control.store.nodes.save(NodePlan(returned, events=losses), fence)
 
-    rows = re.findall(r'<tr id="overview-.*?</td>\s*<td>(.*?)</td>', server.http.get("/feed").text, re.DOTALL)
-    assert [" ".join(re.sub("<[^>]*>", "", row).split()) for row in rows] == [
-        "Diverged", "Warning", "Slowdown 30 times", "Node lost 100 times", "Saving overdue over", "Interrupted 400 times over",
-    ]  # fmt: skip
+    urgent, over = map(list_overview, server.http.get("/feed").text.split("you need not act"))
+    assert urgent == ["Diverged", "Warning", "Slowdown 30 times", "Node lost 98 times"]
+    assert over == ["Replicas differ", "Saving overdue", "Interrupted 400 times", "Save failed", "Node lost 2 times"]
     facts = keepstep("get", job.id).stdout
     assert (facts.count("Slowdown"), "Slowdown: number 129" in facts, "SavingOverdue: This is over" in facts) == (1, True, True)
     end = "\n".join(keepstep("incidents", job.id).stdout.splitlines()[-10:])

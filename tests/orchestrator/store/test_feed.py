@@ -23,6 +23,9 @@ def test_pages_hold_each_visible_event_once_in_the_order_of_time(store: SqlStore
     history = [(3.0, "NodeJoined"), (5.0, "NodeLost"), (5.0, "NodeCordoned")]
     store.nodes.save(NodePlan(events=[NodeEvent("n1", at, reason, "") for at, reason in history]), None)
     feed = store.queries(Principal("ann", "ann", projects=frozenset({"own"}))).feed
+    for healthy in ([], ["n1"]):
+        over = {item.reason for item in rank_overview(feed.list_trouble(0.0, healthy)) if item.is_over}
+        assert over == ({"Failure", "NodeLost", "NodeCordoned"} if healthy else {"Failure"})
 
     def read(topics: list[Topic] | None, limit: int, cursor: str | None = None) -> list[str]:
         items, following = feed.page(topics, limit, cursor)
