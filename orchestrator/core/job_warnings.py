@@ -11,6 +11,7 @@ from keepstep.reasons import RECURRING, WARNINGS, Affects, EventReason
 from orchestrator.core.model import Event, Job
 from orchestrator.core.states import JobState
 from workers.contract.messages import FollowUp, Incident
+from workers.contract.protection import Rollback
 from workers.policy.causes import Cause
 from workers.policy.rollback import is_past
 
@@ -41,10 +42,18 @@ def of_job(job: Job, warnings: Sequence[Event]) -> list[Event]:
 
 def is_cured(reason: str, job: Job, warnings: Sequence[Event]) -> bool:
     """Return whether each warning of this reason had its own rollback, and the job has come past all of them."""
-    rollbacks = (each for each in job.protection.rollbacks if each.is_done and each.cause in CURED_BY[reason])
-    passed = (each for each in rollbacks if job.state is JobState.SUCCEEDED or is_past(each, job.best_step or 0))
+    rollbacks = [each for each in job.protection.rollbacks if each.cause in CURED_BY[reason]]
+    if rollbacks and not rollbacks[-1].is_done:  # also that of a fault which has returned and ended the job
+        return False
+    passed = (each for each in rollbacks if each.is_done and _has_passed(job, each))
     alarms = Counter((each.attempt, each.generation) for each in warnings if each.reason == reason)
     return alarms <= Counter((each.attempt, each.generation) for each in passed)
+
+
+def _has_passed(job: Job, rollback: Rollback) -> bool:
+    """Steps alone prove nothing, because a script may train on NaN for a while. It gets no checkpoint then."""
+    is_saved = (job.checkpoint_step or 0) >= rollback.bad_step
+    return job.state is JobState.SUCCEEDED or (is_saved and is_past(rollback, job.best_step or 0))
 
 
 def _is_over(warning: Event, job: Job, warnings: Sequence[Event]) -> bool:

@@ -44,7 +44,7 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
     events.append(Event(job.id, at, "ResumeDiffers", "`model` differs. Check it"))
     events.append(Event(job.id, at - 1, "ReplicasDiffer", "", attempt=1, generation=9))
     repair = Rollback("replicas_differ", 1, 9, good_step=50, bad_step=60, is_done=True)
-    job = replace(job, best_step=1000, protection=replace(job.protection, rollbacks=(repair,)))
+    job = replace(job, best_step=1000, checkpoint_step=1000, protection=replace(job.protection, rollbacks=(repair,)))
     control.store.save_step(JobStep(job, None, tuple(events), incidents=tuple(incidents)), fence)
     returned = [NodeChange(NodeRecord(name, make.node(name), at), at) for name in ("n0", "n396")]
     for change in returned:

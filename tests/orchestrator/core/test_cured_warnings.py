@@ -23,6 +23,14 @@ from workers.contract.protection import ProtectionState, Rollback
 )
 def test_diverged_is_over(cause: str, step: int, generations: list[int], is_over: bool) -> None:
     protection = ProtectionState(rollbacks=(Rollback(cause, 1, 2, good_step=100, bad_step=130, is_done=True),))
-    running = job(JobState.RUNNING, best_step=step, protection=protection)
+    running = job(JobState.RUNNING, best_step=step, checkpoint_step=step, protection=protection)
     warnings = [Event(running.id, 0.0, "Diverged", "NaN", attempt=1, generation=each) for each in generations]
     assert of_job(running, warnings)[-1].message.startswith("This is over") is is_over
+
+
+@pytest.mark.parametrize(("state", "saved"), [(JobState.RUNNING, 100), (JobState.FAILED, 100), (JobState.FAILED, 140)])
+def test_nan_that_has_returned_is_not_over(state: JobState, saved: int) -> None:
+    first, final = Rollback("non_finite", 1, 2, 100, 130, is_done=True), Rollback("non_finite", 1, 3, 149, 150)
+    protection = ProtectionState(rollbacks=(first, final) if state.final else (first,))
+    ruined = job(state, best_step=300, checkpoint_step=saved, protection=protection)
+    assert of_job(ruined, [Event(ruined.id, 0.0, "Diverged", "NaN", attempt=1, generation=2)])[-1].message == "NaN"
