@@ -66,7 +66,7 @@ def _save_newest(group: Group, seen: Observation, now: float) -> Next:
     earlier = group.spec.committed_step if has_inherited(group, seen) else 0
     is_stored = newest is not None and newest.step <= (group.checkpoint_step or earlier)
     last: Next = _prepare(group, seen)
-    if last is None and newest is not None:
+    if last is None and (newest is not None or (group.is_rolling_back and not absent)):
         last = _write_kept(group, seen, newest)
     if last is None:
         last = _conclude(group, newest, absent) if newest is None or is_stored else _write(group, seen, newest, absent)
@@ -112,13 +112,14 @@ def _prepare(group: Group, seen: Observation) -> tuple[Action, ...] | None:
     return drop_stale(group, seen) or None
 
 
-def _write_kept(group: Group, seen: Observation, newest: RestoreOrder) -> Next:
+def _write_kept(group: Group, seen: Observation, newest: RestoreOrder | None) -> Next:
     """Save the state from before a resume that differed, if the ranks have ended before that was done."""
     step = group.step_to_keep
     attempted = {(c.generation, c.step) for c in group.checkpoints} | {group.checkpointing.failed}
-    if step is None or step >= newest.step or (group.generation, step) in attempted or not is_in_all_slots(group, seen, step):
+    if step is None or (newest and step >= newest.step) or (group.generation, step) in attempted:
         return None
-    return (SaveCheckpoint(group.generation, step),)
+    is_held = is_in_all_slots(group.with_protection(rollbacks=()), seen, step)  # a rollback that abandons this step also forgets it
+    return (SaveCheckpoint(group.generation, step),) if is_held else None
 
 
 def _write(group: Group, seen: Observation, newest: RestoreOrder, absent: dict[int, str]) -> Next:

@@ -71,7 +71,9 @@ def _first_step(group: Group) -> int:
 def abandon(group: Group, cause: Cause, good_step: int, bad_step: int) -> Group:
     """Give up all states after ``good_step``. The next start rolls back, in whichever attempt it comes."""
     rollback = Rollback(cause.value, group.spec.attempt, group.generation, max(good_step, _first_step(group)), bad_step)
-    group = keep_good(group, rollback.good_step).with_verification(differing_step=None)
+    group = keep_good(group, rollback.good_step)
+    if cause is not Cause.NON_FINITE or (group.verification.differing_step or 0) > good_step:  # else a wrong resume may have caused the NaN
+        group = group.with_verification(differing_step=None)
     return group.with_protection(rollbacks=(*group.protection.rollbacks, rollback)[-KEPT_ROLLBACKS:])
 
 
