@@ -165,6 +165,6 @@ def test_nan_in_a_checkpoint_without_reports_of_ranks(stage: Stage, earlier: Any
 @pytest.mark.parametrize(("cause", "good_step"), [(Cause.NON_FINITE, 37), (Cause.NON_FINITE, 29), (Cause.REPLICAS_DIFFER, 37)])
 def test_a_suspend_saves_the_good_state_from_before_a_wrong_resume(cause: Cause, good_step: int) -> None:
     before = abandon(TRAINS.go(Stage.SAVING, NOW).with_verification(differing_step=30), cause, good_step, good_step + 1)
-    seen = look(*(status(node, holdings=(held(node, 30), held(node, 40))) for node in (0, 1)))
+    seen = look(*(status(node, holdings=(held(node, 30), held(node, 40))) for node in (0, 1)), end=replace(END, save=True))
     saved = [action.step for action in decide_group(before, seen, NOW).actions if isinstance(action, SaveCheckpoint)]
     assert saved == ([30] if (cause, good_step) == (Cause.NON_FINITE, 37) else [])
