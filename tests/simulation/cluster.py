@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from orchestrator.core.model import Attempt, GroupView, Node, NodeState, Presence, Wish
 from orchestrator.core.scheduling.demand import Demand
@@ -19,6 +20,7 @@ from workers.contract.secrets import Secrets
 Key = tuple[str, int]
 NODE_CPUS = 4.0
 NOTICED_S = 30.0  # after which Ray loses a node that is unplugged
+OLDEST_SHEET_S = 45.0  # billing relies on fresh reports: ``RayGroups.observe`` drops an answer after 5 s
 
 
 class SimCluster:
@@ -121,7 +123,10 @@ class SimCluster:
         if fence is not None:
             _stale(group, fence, late=False)
         if group.history and self.dice.fault(0.05):
-            return GroupView(Presence.PRESENT, self.dice.random.choice(group.history))  # a report that was under way for long
+            late = self.dice.random.choice(group.history)  # a report that was under way for long
+            if (sheet := late.timesheet) and now - sheet.opened_at - sheet.age_s > OLDEST_SHEET_S:
+                late = replace(late, timesheet=None)
+            return GroupView(Presence.PRESENT, late)
         return GroupView(Presence.PRESENT, group.report)
 
     def existing(self) -> set[Key]:
