@@ -71,8 +71,8 @@ class SimGroup:
         self.watch: Callable[[SimGroup, bool], None] = lambda group, acted: None  # called before and after what follows from a decision
         self.orders = "done"  # or for the agents: lost, late, twice
         self.late: list[tuple[float, Callable[[float], None]]] = []
-        keepers = 2 if dice.faults and dice.fault(0.5) else KEEPERS  # with 2, small groups act as large ones
-        self._new_shell = partial(Shell, spec, fence, keepers=keepers)
+        self.keepers = 2 if dice.faults and dice.fault(0.5) else KEEPERS  # with 2, small groups act as large ones
+        self._new_shell = partial(Shell, spec, fence, keepers=self.keepers)
         self.shell = self._new_shell(now)
         self.shell.take_over((), now)
         self._saving: tuple[SavedGroup, Collection[int]] | None = None  # on its way to these keepers
@@ -269,7 +269,7 @@ class SimGroup:
             return False
         found = [Found(status, 0, a.kept.state, a.kept.stamp) for a in self.reserved if a.answers and (status := a.seen(now).status)]
         missing = [agent.index for agent in self.reserved if not agent.answers and agent.ranks_ended_by is None]
-        if missing and waited_s < patience(found, missing, ending=False):
+        if missing and waited_s < patience(found, missing, ending=False, keepers=self.keepers):
             return False
         for agent in self.everyone.values():
             agent.last_status = agent.last_status_at = None

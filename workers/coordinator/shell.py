@@ -27,19 +27,24 @@ _PROGRESS = ("books", "best_step", "counted_step", "longest_pause")  # these cha
 BOOKS_S = 60.0  # between saves, if only steps and books change
 TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
 FIND_S = 60.0  # the same for a new group, or while an agent may know a newer state
+STATE_LOST = "the coordinator was lost together with all nodes that kept its state, so the job starts another attempt"
 
 FollowsState = StopRanks | Launch | AllowRestore | Regroup | RestartRank  # the state is saved before these orders, or with them
 
 
-def _newest(found: Collection[Found]) -> tuple[SavedGroup | None, bool]:
-    """Return the newest state, and whether an order has followed from a newer one."""
+def _newest(found: Collection[Found], keepers: int) -> tuple[SavedGroup | None, bool]:
+    """Return the newest state, and whether an order may have followed from a newer one."""
     kept = max((one.state for one in found if one.state is not None), key=lambda state: state.stamp, default=None)
+    if kept and len(kept.group.members) > keepers:  # a spare gets no stamps, so it cannot tell whether it is still a keeper
+        witnesses = {one.status.index for one in found if one.stamp > (0, 0)}
+        if witnesses.isdisjoint(kept.group.spec.lineup):
+            return kept, True
     return kept, any(one.stamp > (kept.stamp if kept else (0, 0)) for one in found)
 
 
-def patience(found: Collection[Found], missing: Collection[int], ending: bool) -> float:
+def patience(found: Collection[Found], missing: Collection[int], ending: bool, keepers: int = KEEPERS) -> float:
     """Return how many seconds a takeover waits for the ``missing`` agents."""
-    kept, outdated = _newest(found)
+    kept, outdated = _newest(found, keepers)
     # A silent node that is not in the saved lineup may have replaced one, and know a newer state.
     complete = kept is not None and not outdated and set(missing) <= set(kept.group.spec.lineup)
     return TAKE_OVER_S if complete or ending else FIND_S
@@ -55,6 +60,13 @@ def _with_progress_of(saved: Group, group: Group) -> Group:
 def _to_keep(group: Group) -> Group:
     """Return the group without what a successor can ask the agents for."""
     return replace(group, ranks=(), serving=(), books=replace(group.books, times={}))
+
+
+def _without_history(report: GroupReport) -> GroupReport:
+    """An outdated state must not overwrite what the server knows. The next attempt might repeat an old rollback, for example."""
+    return replace(
+        report, best_step=None, resumed_step=None, checkpoint_step=None, checkpoints=(), checks=(), incidents=(), protection=None
+    )
 
 
 class Shell:
@@ -74,15 +86,14 @@ class Shell:
     def take_over(self, found: Collection[Found], now: float) -> float:
         """Continue from the newest state, with a higher term. Return the time to which the clock must advance: deadlines in that state
         use the clock of the previous coordinator."""
-        kept, outdated = _newest(found)
+        kept, outdated = _newest(found, self._most_keepers)
         known = max((term for one in found for term in (one.term, one.stamp[0])), default=0)
         self.term = max(known + 1, int(now))  # the clock keeps terms growing even if no agent remembers them
         group = replace(kept.group if kept else self.group, next_seq=self.term * TERM_NUMBERS)
         now = max(now, kept.at) if kept else now
         if outdated and group.outcome is None:
-            text = "the coordinator was lost together with all nodes that kept its state, so the job starts another attempt"
             group = replace(group, generation=max(group.generation, *(one.status.generation for one in found)))
-            group = group.close(now, Outcome.LOST, Reason.NODE_LOST, text)
+            group = group.close(now, Outcome.LOST, Reason.NODE_LOST, STATE_LOST)
         elif kept is not None:
             group = group.say(now, EventReason.COMPONENT_RESTARTED, "a new coordinator took over")
         self.group = group
@@ -180,7 +191,7 @@ class Shell:
         if group.spec.processes > RANKS_PER_SECOND:  # the server does not use these megabytes
             listed = tuple(replace(r, tail="") if r.tail else r for r in listed)
         statuses = [agent.status for agent in (*seen.agents[-1:], *seen.agents[:1]) if agent.status]
-        return GroupReport(
+        report = GroupReport(
             job_id=group.spec.job_id,
             attempt=group.spec.attempt,
             version=self.term * TERM_NUMBERS + self.version,
@@ -217,3 +228,4 @@ class Shell:
             resumes=group.verification.resumes,
             protection=group.protection if self.term else None,
         )
+        return _without_history(report) if group.message.startswith(STATE_LOST) else report
