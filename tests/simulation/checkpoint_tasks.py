@@ -62,6 +62,10 @@ class Storage:
         """Highest good step that was committed by generations before this (attempt, generation)."""
         return max((c.step for c in self.list_good(job_id, rollbacks) if (c.attempt, c.generation) < before), default=0)
 
+    def newest_generation(self, job_id: str, attempt: int) -> int:
+        """As ``generation_in_storage``, but only from checkpoints."""
+        return max((c.generation for c in self.found(job_id) if c.attempt == attempt), default=-1)
+
     def listed(self, url: str, *, expected: bool) -> dict[str, CheckpointRecord]:
         """As the Checkpoints port."""
         return self.commits.get(url.rpartition("/")[2], {})

@@ -66,6 +66,7 @@ class SimGroup:
         self.made_at = self.trained_at = now
         self.over_at: float | None = None
         self.catalog: tuple[CheckpointFound, ...] | None = None
+        self.past_generation = -1  # as of the last listing
         self.tasks = SimTasks(spec, dice, storage)
         self.requested = 0  # the step of a checkpoint that the ranks were asked for
         self.watch: Callable[[SimGroup, bool], None] = lambda group, acted: None  # called before and after what follows from a decision
@@ -240,7 +241,7 @@ class SimGroup:
             seen, stage = replace(self._seen(now), results=self.tasks.results()), self.group.stage
             if not self.agents and self.shell.end_request is None:
                 return  # its placement group has no room yet
-            seen = replace(seen, last_step=self.storage.logs.last_step(self.group))
+            seen = replace(seen, last_step=self.storage.logs.last_step(self.group), past_generation=self.past_generation)
             before = self.group.members, self.group.generation
             decision, unsaved = self.shell.decide(seen, now)
             self.storage.logs.launch(self.group)
@@ -346,6 +347,8 @@ class SimGroup:
                     agent.released, agent.ranks = True, []
             case ReadCatalog():
                 self.catalog = self._listed() if now >= self.storage.away_until else None
+                if self.catalog is not None:
+                    self.past_generation = self.storage.newest_generation(*self.key)
             case StageCheckpoint(url):
                 for agent in reachable:
                     agent.staged[url] = None
