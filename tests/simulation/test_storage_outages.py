@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from orchestrator.core.states import JobState
-from tests.simulation.driver import Run
+from tests.simulation.driver import CANCEL_S, Run
 from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.scenarios import training, until
 
@@ -54,3 +54,17 @@ def test_a_saved_job_frees_its_nodes_and_pays_nothing(run: Run) -> None:
     assert (run.job(job_id).failures, [i.cause for i in run.job(job_id).open_incidents]) == ((), ["storage_unavailable"])
     run.cluster.storage.away_until = 0.0
     until(run, lambda: run.job(job_id).state is JobState.RUNNING)
+
+
+@pytest.mark.parametrize(("outage_s", "is_saved"), [(50, True), (1000, False)])
+def test_a_cancel_during_a_change_of_nodes_waits_only_for_a_short_outage(run: Run, outage_s: float, is_saved: bool) -> None:
+    group, job_id = training(run, nodes=2, spare_nodes=1), run.jobs[0]
+    begun, step = run.clock.now(), group.ranks[0].step
+    run.cluster.storage.away_until = begun + outage_s
+    run.cluster.down.add(group.agents[1].node_id)
+    until(run, lambda: group.group.roster.untried and group.group.storage_wait)
+    run.service.cancel(job_id, None)
+    until(run, lambda: run.job(job_id).state is JobState.CANCELLED)
+    job = run.job(job_id)
+    assert run.clock.now() - begun < CANCEL_S
+    assert (job.checkpoint_step >= step, "so a retry repeats" in job.message) == (is_saved, not is_saved)

@@ -75,6 +75,7 @@ PLACING_S = 600.0  # for agents to start; generous, because Ray reports dead one
 PROBLEM_REPORTS_S = 60.0  # after one node reports a problem, wait this long for the others
 FILES_S = 60.0  # for nodes to report which of ``success.files`` exist
 SETTLE_S = 300.0  # a request to save and end waits this long for the first snapshots of a new lineup
+SHORT_OUTAGE_S = 60.0  # a cancel stops waiting for them once the storage has been away for longer
 
 
 def decide_group(group: Group, seen: Observation, now: float) -> Decision:
@@ -120,6 +121,9 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
 
 def _end_must_wait(group: Group, seen: Observation, now: float) -> bool:
     """Return whether a request to save and end must wait, because the state is still on its way to the nodes that train."""
+    is_cancel = seen.end is not None and not seen.end.will_resume
+    if is_cancel and group.storage_wait is not None and now - group.storage_wait.since > SHORT_OUTAGE_S:
+        return False
     changing = group.fetching or group.roster.untried or bool(group.roster.lost and group.roster.spares)
     return seen.end is not None and seen.end.save and changing and now - seen.end.at < SETTLE_S
 
