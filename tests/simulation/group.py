@@ -438,9 +438,9 @@ class SimGroup:
         agent.allow_restore()
 
     def _listed(self) -> tuple[CheckpointFound, ...]:
-        """Its own checkpoints; as long as there are none, those of the job that it starts from."""
+        """As ``read_catalog``: its own checkpoints; if there are none or only abandoned ones, those of the job that it starts from."""
         own, origin = self.storage.found(self.spec.job_id), self.spec.origin
-        if own or origin is None:
+        if origin is None or not all(map(self.group.has_abandoned, own)):
             return own
         return tuple(c for c in self.storage.found(origin.job_id) if c.step <= origin.step)
 
