@@ -112,7 +112,7 @@ def correct_outage(incidents: Sequence[Incident], last: LastStep | None, not_bef
     own = [i for i in incidents if i.attempt == last.attempt and i.generation <= last.generation and not i.number]
     if not own or not (incident := own[-1]).at_least or incident.last_step is None or incident.lost_steps is None:
         return []
-    earlier = (i for i in incidents if i.key < incident.key and not i.number)
+    earlier = (i for i in incidents[: incidents.index(incident)] if not i.number)  # keys start again if a coordinator loses its state
     counted = sum(i.lost_steps or 0 for i in earlier if i.resumed_step == incident.resumed_step)  # an unseen restart may have kept them
     unseen = max(0, last.step - incident.last_step - counted)
     stopped_at = last.at + max(0, incident.last_step - last.step) * last.seconds  # not each step has metrics
