@@ -15,7 +15,7 @@ from workers.checkpoint.catalog import CheckpointRef, mark_abandoned
 from workers.checkpoint.owner import Fenced
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
 from workers.contract.messages import CheckpointRecord, Origin, Outcome, RunEnded
-from workers.contract.protection import Rollback
+from workers.contract.protection import ProtectionState, Rollback
 from workers.coordinator import checkpoint_listing as listings
 from workers.coordinator.checkpoint_listing import Listing, read_catalog
 from workers.policy.accounting import timesheet
@@ -94,14 +94,15 @@ def test_a_retry_begins_with_what_another_job_has_left_until_it_has_its_own(tmp_
     kept = {theirs: [ref(f"{theirs}/{name.format(*at)}", "job-p", *at) for at in ((20, 2, 5), (60, 1, 3), (40, 1, 3))]}
     monkeypatch.setattr(listings, "catalog", lambda url: kept.get(url, []))
 
-    def found(step: int, attempt: int, generation: int) -> list[int]:
+    def found(step: int, attempt: int, generation: int, protection: ProtectionState | None = None) -> list[int]:
         origin = Origin("job-p", f"{theirs}/{name.format(step, attempt, generation)}", step)
-        return [c.step for c in read_catalog(spec(storage_url=own, origin=origin), 0)[0] if c.problem is None]
+        return [c.step for c in read_catalog(spec(storage_url=own, origin=origin), 0, protection)[0] if c.problem is None]
 
     assert found(20, 2, 5) == [20, 60, 40], "newest first, whatever the steps"
     assert found(60, 1, 3) == [60, 40]
     kept[own] = [ref(f"{own}/{name.format(61, 1, 0)}", "job-x", 61, 1, 0)]
     assert found(20, 2, 5) == [61]
+    assert found(60, 1, 3, ProtectionState(rollbacks=(Rollback("loss_rise", 1, 0, 60, 70),))) == [60, 40], "its own is abandoned"
     assert not any(Path(theirs).iterdir()), "nothing was written where the other job is"
 
 
