@@ -93,7 +93,7 @@ class FeedItem:
     actor: str = ""
     source: str = CONTROL
     count: int = 1  # in an overview: of the events for which this newest one stands
-    is_over: bool = False  # in an overview: nobody has to act any more
+    is_over: bool = False  # in an overview: it needs no action
 
 
 @dataclass(frozen=True)

@@ -46,7 +46,7 @@ def _digest_samples(shm: Path, rank: int) -> Iterator[tuple[tuple[int, int], Arr
 
 
 def _describe_shared(shm: Path, rank: int, generation: int, step: int) -> bytes:
-    """Return the description of a snapshot's shared part. Empty if there is no such snapshot, or no other replica."""
+    """Return the JSON that lists a snapshot's shared arrays. Empty if the snapshot is missing or the job has one rank."""
     for path in (*(slot_path(shm, rank, slot) for slot in range(SLOTS)), copy_path(shm, rank, step)):
         header = read_header(path)
         if header and header.complete and header.world_size > 1 and (header.generation, header.step) == (generation, step):
