@@ -131,7 +131,7 @@ class EventReason(StrEnum):
     LOOP_STARTS_OVER = "LoopStartsOver"  # the loop ignores the restored step, so the job trains too long
     RANKS_NOT_JOINED = "RanksNotJoined"  # each JAX rank seems to train its own model
     WORK_SKIPPED = "WorkSkipped"  # a restart can skip work after `run.step()` or code that failed, cut repeated steps short, or lose files
-    RESUME_VERIFIED = "ResumeVerified"  # a step that was repeated after a restart had the same result
+    RESUME_VERIFIED = "ResumeVerified"  # a step that was repeated after a restart had the same result in samples of the state
     RESUME_UNVERIFIED = "ResumeUnverified"  # no repeated step was compared after a restart, or the comparison has no clear answer
     RESUME_DIFFERS = "ResumeDiffers"  # a step that was repeated after a restart had another result
     CURVE_JUMPED = "CurveJumped"  # after a resume that stayed unverified, a loss is back at its first value

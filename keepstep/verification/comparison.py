@@ -138,7 +138,7 @@ def _describe_result(result: Verification, decisive: Distance | None, first: Sam
         return "had the same result as before the restart, bit for bit"
     figure = decisive.raw
     if result is Verification.CLOSE:
-        return f"had the same result as before the restart, apart from rounding ({figure * 100:.2g} % of its update)"
+        return f"had the same result as before the restart, within the tolerance for rounding ({figure * 100:.2g} % of its update)"
     value = _describe_values(decisive.path, first, repeated)
     if np.size(first[decisive.path].values) > 1 and 0 < figure < math.inf:
         value += f", by {figure * 100:.1f} % of its update"

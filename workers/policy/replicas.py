@@ -3,8 +3,8 @@
     digests differ -> its snapshots are barred -> NameDifference -> an accident: roll back once
                                                                  -> the script: SeparateReplicas, and train on
 
-A rank publishes its digest before it pins a step. So a barred step is never saved, and the newest checkpoint is one that agreed.
-Ordinary snapshots are compared by samples, before a restart or a final checkpoint uses them.
+A rank publishes its digest before it pins a step. So a barred step is never saved, and each pinned checkpoint has agreed.
+Ordinary snapshots are compared by samples, before a restart or a final checkpoint uses them. Samples seldom show a flipped bit.
 """
 
 from __future__ import annotations
