@@ -17,6 +17,8 @@ def advise_after_failure(job: Job) -> str | None:
     if job.state is not JobState.FAILED or job.member_of:
         return None
     retry = f"keepstep retry {job.id}"
+    if job.reason == Reason.NON_FINITE and retry in job.message:  # that command also names the step
+        return None
     if job.reason == Reason.RUN_TIMEOUT:
         return f"To give the job all of `timeouts.run_hours` again, run `{retry}`"
     if job.reason == Reason.INTERNAL_ERROR:
