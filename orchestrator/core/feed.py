@@ -92,6 +92,9 @@ class FeedItem:
     state: JobState | None = None
     actor: str = ""
     source: str = CONTROL
+    attempt: int | None = None
+    generation: int | None = None
+    other_nodes: int = 0  # in an overview: how many more nodes share the ``count``
     count: int = 1  # in an overview: of the events for which this newest one stands
     is_over: bool = False  # in an overview: it needs no action
 

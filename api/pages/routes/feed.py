@@ -13,7 +13,6 @@ from api.pages.views import feed
 from api.server import threads
 from api.server.context import Cursor, ServerContext
 from orchestrator.core.feed import FeedItem, Topic, rank_overview
-from orchestrator.core.job_warnings import CURED_BY, is_cured
 from orchestrator.core.nodes.advice import NodeStatus
 from orchestrator.use_cases import UseCases
 
@@ -35,11 +34,12 @@ def feed_page(request: Request, here: ServerContext, show: Show = "notable", cur
 
 def _build_overview(here: UseCases, since: float) -> list[FeedItem]:
     healthy = [view.record.name for view in here.nodes.stored() if view.advice.status is NodeStatus.HEALTHY]
-    return rank_overview([_mark_cured(here, item) for item in here.queries.feed.list_trouble(since, healthy)])
+    items = here.queries.feed.list_trouble(since, healthy)
+    jobs = here.queries.jobs_by_id({item.job_id for item in items if item.job_id and item.reason in feed.DECIDED_BY_JOB})
+    warnings = here.queries.warnings(jobs)
 
+    def mark_over(item: FeedItem) -> FeedItem:
+        job = jobs.get(item.job_id or "")
+        return replace(item, is_over=feed.has_overcome(job, item, warnings[job.id])) if job else item
 
-def _mark_cured(here: UseCases, item: FeedItem) -> FeedItem:
-    job = here.queries.job(item.job_id) if item.job_id and item.reason in CURED_BY else None
-    if job is None:
-        return item
-    return replace(item, is_over=is_cured(item.reason, job, here.queries.warnings([job.id])[job.id]))
+    return rank_overview([mark_over(item) for item in items])

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from api.pages.formats import local
-from orchestrator.core.feed import NOTABLE, FeedItem, Tone, Topic
+from keepstep.reasons import EventReason, Reason
+from orchestrator.core.feed import NOTABLE, FeedItem, Tone, Topic, reasons
+from orchestrator.core.job_warnings import CURED_BY, is_cured
+from orchestrator.core.model import Event, Job
 from orchestrator.core.nodes.records import KEEPSTEP
+from orchestrator.core.states import JobState
 
 FILTERS = {
     "notable": "All notable",
@@ -18,6 +23,15 @@ FILTERS = {
     "all": "Every event",
 }
 SHAPES = {Tone.GOOD: "succeeded", Tone.NEUTRAL: "cancelled", Tone.WARNING: "warning", Tone.BAD: "failed"}
+DECIDED_BY_JOB = (*CURED_BY, Reason.NON_FINITE, Reason.UNREACHABLE)  # the reasons that ``has_overcome`` knows
+# Why trouble is over. Its own message still sounds urgent.
+OUTCOMES: dict[str, str] = {
+    **dict.fromkeys((*CURED_BY, Reason.NON_FINITE), "The job rolled back, and got past it."),
+    **dict.fromkeys(reasons(Topic.FAILURES), "The job recovered."),
+    **dict.fromkeys(reasons(Topic.NODES), "Healthy again."),
+    EventReason.CHECKPOINT_FAILED: "A later checkpoint was saved.",
+    EventReason.SAVING_OVERDUE: "Saving resumed.",
+}
 
 
 class Row(NamedTuple):
@@ -31,6 +45,10 @@ class Row(NamedTuple):
     title: str
     by: str
 
+    @property
+    def outcome(self) -> str | None:
+        return OUTCOMES.get(self.item.reason) if self.item.is_over else None
+
 
 def row(item: FeedItem, now: float) -> Row:
     time, notable = local(item.at), NOTABLE.get(item.reason)
@@ -39,3 +57,13 @@ def row(item: FeedItem, now: float) -> Row:
     if item.is_over:
         shape = SHAPES[Tone.GOOD]
     return Row(item, day, f"{time:%b} {time.day}", f"{time:%H:%M:%S}", shape, title, "" if item.actor == KEEPSTEP else item.actor)
+
+
+def has_overcome(job: Job, item: FeedItem, warnings: Sequence[Event]) -> bool:
+    """Return whether the job's record shows that the trouble of ``item`` is over."""
+    if item.reason == Reason.UNREACHABLE:  # no event `Recovered` follows if the ranks have trained on
+        return job.state in (JobState.RUNNING, JobState.SUCCEEDED) and job.reason != Reason.UNREACHABLE
+    if item.reason == Reason.NON_FINITE:  # it precedes the warning `Diverged` in its generation
+        diverged = {(each.attempt, each.generation) for each in warnings if each.reason == EventReason.DIVERGED}
+        return (item.attempt, item.generation) in diverged and is_cured(EventReason.DIVERGED, job, warnings)
+    return item.reason in CURED_BY and is_cured(item.reason, job, warnings)

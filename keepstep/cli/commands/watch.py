@@ -216,6 +216,9 @@ def _bound(items: Sequence[Incident], known: int) -> str:
     return "at least " if known < len(items) or any(i.get("at_least") for i in items) else ""  # an older server has no such field
 
 
-def _name_source(incident: Incident) -> str:
-    has_resumed_itself = incident["restored_from"] == "none" and incident["resumed_step"]
-    return "script" if has_resumed_itself else str(incident["restored_from"])
+def _name_source(incident: Incident) -> str | None:
+    if incident["restored_from"] != "none":
+        return str(incident["restored_from"])
+    if incident["resumed_step"] is None:
+        return None
+    return "script" if incident["resumed_step"] else "start"

@@ -6,8 +6,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
-from sqlalchemy import ColumnElement, Engine, Select, Table, exists, false, func, or_, select, true
+from sqlalchemy import ColumnElement, Engine, Select, Table, case, exists, false, func, or_, select, true
 
+from keepstep.reasons import Reason
 from orchestrator.adapters.db import cursors
 from orchestrator.adapters.db.engine import reading
 from orchestrator.adapters.db.tables import EVENTS, JOBS, NODE_EVENTS
@@ -49,14 +50,16 @@ class SqlFeed:
         troubled_jobs = select(other.c.job_id).where(other.c.reason.in_([*map(str, ENDED_BY)]), other.c.at > since)
         ends_trouble = EVENTS.c.reason.in_([*map(str, ENDED_BY.values())]) & EVENTS.c.job_id.in_(troubled_jobs)
         wanted = EVENTS.c.reason.in_(TROUBLE) | ends_trouble, EVENTS.c.at > since, *self._events
-        of_jobs = _grouped(EVENTS, wanted, EVENTS.c.job_id).add_columns(JOBS.c.name, JOBS.c.state).join(JOBS, JOBS.c.id == EVENTS.c.job_id)
+        lost_attempt = case((EVENTS.c.reason == Reason.GROUP_LOST.value, EVENTS.c.attempt))  # each has several events
+        of_jobs = _grouped(EVENTS, wanted, lost_attempt, EVENTS.c.job_id)
+        of_jobs = of_jobs.add_columns(JOBS.c.name, JOBS.c.state).join(JOBS, JOBS.c.id == EVENTS.c.job_id)
         of_nodes = NODE_EVENTS.c.reason.in_(_NODE_TROUBLE), NODE_EVENTS.c.at > since
         is_healthy = func.coalesce(NODE_EVENTS.c.node, "").in_(healthy_nodes)
         with reading(self._engine) as connection:
-            items = [_of_job(e, e.repeats) for e in connection.execute(of_jobs)]
+            items = [_of_job(e, e.subjects or e.repeats) for e in connection.execute(of_jobs)]
             for is_over, nodes in ((True, is_healthy), (False, ~is_healthy)):
-                found = connection.execute(_grouped(NODE_EVENTS, (*of_nodes, nodes)))
-                items += [replace(_of_node(e, e.repeats), is_over=is_over) for e in found]
+                found = connection.execute(_grouped(NODE_EVENTS, (*of_nodes, nodes), NODE_EVENTS.c.node))
+                items += [replace(_of_node(e, e.repeats), is_over=is_over, other_nodes=max(0, e.subjects - 1)) for e in found]
         return items
 
     def summary(self, since: float) -> Summary:
@@ -71,19 +74,23 @@ class SqlFeed:
 
 
 def _of_job(e: Any, count: int = 1) -> FeedItem:
-    return FeedItem(e.id, e.at, e.reason, e.message, e.name, e.job_id, JobState(e.state), source=e.source, count=count)
+    return FeedItem(
+        e.id, e.at, e.reason, e.message, e.name, e.job_id, JobState(e.state),
+        source=e.source, attempt=e.attempt, generation=e.generation, count=count,
+    )  # fmt: skip
 
 
 def _of_node(e: Any, count: int = 1) -> FeedItem:
     return FeedItem(e.id, e.at, e.reason, e.message, e.node, actor=e.actor, count=count)
 
 
-def _grouped(table: Table, wanted: Sequence[ColumnElement[bool]], *keys: ColumnElement[Any]) -> Select[Any]:
-    """Return the newest event for each reason and ``keys``, with the number of its ``repeats``."""
+def _grouped(table: Table, wanted: Sequence[ColumnElement[bool]], subject: ColumnElement[Any], *keys: ColumnElement[Any]) -> Select[Any]:
+    """Return the newest event for each reason and ``keys``, with the number of its ``repeats`` and of their distinct ``subjects``."""
     newest = func.max(table.c.id).label("newest")
-    groups = select(newest, func.count().label("repeats")).where(*wanted).group_by(table.c.reason, *keys)
+    counts = func.count().label("repeats"), func.count(subject.distinct()).label("subjects")
+    groups = select(newest, *counts).where(*wanted).group_by(table.c.reason, *keys)
     kept = groups.order_by(newest.desc()).limit(MAX_GROUPS).subquery()
-    return select(table, kept.c.repeats).join_from(table, kept, kept.c.newest == table.c.id)
+    return select(table, kept.c.repeats, kept.c.subjects).join_from(table, kept, kept.c.newest == table.c.id)
 
 
 def _key(item: FeedItem) -> tuple[float, int, int]:

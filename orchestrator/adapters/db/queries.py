@@ -128,6 +128,11 @@ class JobQueries:
         found = self._rows(select(JOBS.c.suspended_by).where(related, JOBS.c.suspended_by.is_not(None)).limit(1))
         return found[0].suspended_by if found else None
 
+    def jobs_by_id(self, job_ids: Collection[str]) -> dict[str, Job]:
+        """Return these jobs, as far as the principal may view them."""
+        found = self._rows(select(JOBS).where(JOBS.c.id.in_(job_ids), *self._visible))
+        return {job.id: job for job in readable(Job, JOBS, found)}
+
     def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
         """Return the names of these jobs by id, as far as the principal may view them."""
         return {job.id: job.name for job in self._rows(select(JOBS.c.id, JOBS.c.name).where(JOBS.c.id.in_(job_ids), *self._visible))}

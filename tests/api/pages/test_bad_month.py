@@ -7,8 +7,11 @@ from dataclasses import replace
 
 import pytest
 
+from api.pages.views.feed import has_overcome
+from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
 from orchestrator.core.actions import JobStep
+from orchestrator.core.feed import FeedItem
 from orchestrator.core.model import Event
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import NodeChange, NodeEvent, NodeRecord
@@ -17,7 +20,7 @@ from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.orchestrator import make
 from tests.orchestrator.store.values import incident
-from workers.contract.messages import FollowUp
+from workers.contract.messages import FailureClass, FollowUp
 from workers.contract.protection import Rollback
 
 RARE = {7: "Diverged", 49: "CheckpointFailed", 50: "SavingOverdue", 51: "SavingResumed"} | dict.fromkeys(range(100, 130), "Slowdown")
@@ -44,6 +47,7 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
     events.append(Event(job.id, at, "ResumeDiffers", "`model` differs. Check it"))
     events.append(Event(job.id, at - 1, "ReplicasDiffer", "", attempt=1, generation=9))
     repair = Rollback("replicas_differ", 1, 9, good_step=50, bad_step=60, is_done=True)
+    events += [Event(job.id, at - 2, "GroupLost", text, attempt=n) for n in (1, 2, 3) for text in ("lost", "waiting")]
     job = replace(job, best_step=1000, checkpoint_step=1000, protection=replace(job.protection, rollbacks=(repair,)))
     control.store.save_step(JobStep(job, None, tuple(events), incidents=tuple(incidents)), fence)
     returned = [NodeChange(NodeRecord(name, make.node(name), at), at) for name in ("n0", "n396")]
@@ -51,11 +55,52 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
         change.set(ids=(change.record.seen.id,))
     control.store.nodes.save(NodePlan(returned, events=losses), fence)
 
-    urgent, over = map(list_overview, server.http.get("/feed").text.split("you need not act"))
+    html = server.http.get("/feed").text
+    urgent, over = map(list_overview, html.split("you need not act"))
     assert urgent == ["Diverged", "Warning", "Slowdown 30 times", "Node lost 98 times"]
-    assert over == ["Replicas differ", "Saving overdue", "Interrupted 400 times", "Save failed", "Node lost 2 times"]
+    assert over == [
+        "Replicas differ",
+        "Saving overdue",
+        "Interrupted 400 times",
+        "Attempt lost 3 times",
+        "Save failed",
+        "Node lost 2 times",
+    ]
+    assert ("and 97 other nodes" in html, "A later checkpoint was saved." in html) == (True, True)
     facts = keepstep("get", job.id).stdout
     assert (facts.count("Slowdown"), "Slowdown: number 129" in facts, "SavingOverdue: This is over" in facts) == (1, True, True)
     end = "\n".join(keepstep("incidents", job.id).stdout.splitlines()[-10:])
     assert re.search(r"node_lost +100 +at least 100 +at least 5 min", end)
     assert (end.count("`model` differs"), "Resumes that may be wrong: 1." in end) == (1, True)
+
+
+@pytest.mark.slow
+def test_people_get_plain_words_and_json_keeps_its_values(server: Running) -> None:
+    job = server.control.store.job(server.submit()["id"])
+    failure = incident(job, kind=FailureClass.UNKNOWN, evidence="key unknown: x", restored_from=Source.NONE, resumed_step=0)
+    events = Event(job.id, 1.0, "Failure", failure.message), Event(job.id, 2.0, "Recovered", "hang: recovered in 1.0 s from none, 3 steps")
+    server.control.store.save_step(JobStep(job, None, events, incidents=(failure,)), server.control.leadership.require())
+    for text in (keepstep("events", job.id).stdout, server.http.get("/feed").text, server.http.get(f"/jobs/{job.id}/events").text):
+        assert "cause unclear: key unknown: x" in text.lower()
+        assert "1.0 s from the start, 3 steps" in text
+    assert re.search(" start .* cause unclear: ", keepstep("incidents", job.id).stdout)
+    assert failure.message in keepstep("incidents", job.id, "--json").stdout
+
+
+@pytest.mark.parametrize(
+    ("event", "generation", "state", "reason", "is_over"),
+    [
+        pytest.param("NonFinite", 2, JobState.SUCCEEDED, "Completed", True, id="rolled back"),
+        pytest.param("NonFinite", 2, JobState.RUNNING, "Training", False, id="not past it yet"),
+        pytest.param("NonFinite", 3, JobState.SUCCEEDED, "Completed", False, id="NaN after the rollback"),
+        ("NonFinite", None, JobState.FAILED, "NonFinite", False),
+        ("Unreachable", None, JobState.RUNNING, "Training", True),
+        ("Unreachable", None, JobState.RUNNING, "Unreachable", False),
+        ("WorkSkipped", 2, JobState.SUCCEEDED, "Completed", False),
+    ],
+)
+def test_what_a_job_has_overcome(event: str, generation: int | None, state: JobState, reason: str, is_over: bool) -> None:
+    job = make.job(state, reason=reason)
+    job = replace(job, protection=replace(job.protection, rollbacks=(Rollback("non_finite", 1, 2, 50, 60, is_done=True),)))
+    item = FeedItem(1, 1.0, event, "", "month", job.id, state, attempt=1, generation=generation)
+    assert has_overcome(job, item, [Event(job.id, 2.0, "Diverged", "", attempt=1, generation=2)]) == is_over
