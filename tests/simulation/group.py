@@ -56,6 +56,7 @@ class SimGroup:
         self.ranks_outlive_node = False
         self.flaws: dict[str | int, str] = {}  # "slow" or "crash", by node id or by rank
         self.broken_step: int | None = None  # the code after its ``run.step`` raises
+        self.broken_signal: int | None = None  # or dies of this
         self.data_away_until = 0.0
         self.reports_nan = True  # False: only its checkpoints show it
         self.pause = (-1, 0)  # generation, step
@@ -170,7 +171,9 @@ class SimGroup:
                 agent.publish_digest(agent.pinned)
             if after >= self.total:
                 agent.publish_digest(after)
-        if after == self.broken_step:
+        if after == self.broken_step and self.broken_signal:
+            ranks[0].end(now, signal=self.broken_signal)
+        elif after == self.broken_step:
             ranks[0].end(now, exit_code=1, error=BUG)
         elif after >= self.total:
             for rank in ranks:

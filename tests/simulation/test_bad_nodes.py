@@ -16,6 +16,7 @@ pytestmark = pytest.mark.slow
 def test_the_move_shows_whether_node_or_rank_has_the_flaw(run: Run, nodes: int, where: str | int, flaw: str) -> None:
     run.servers = [run.new_server(which, NodePass(run.store.nodes, None, run.clock, run.wake)) for which in range(2)]
     group = training(run, "sharded", nodes=nodes)
+    group.rate = 1  # each step gets a snapshot
     run.cluster.flaws[where] = flaw
     until(run, lambda: run.job(run.jobs[0]).turn.node_history.results)
     run.turn()
@@ -26,6 +27,7 @@ def test_the_move_shows_whether_node_or_rank_has_the_flaw(run: Run, nodes: int, 
     restores = [event.message for event in group.group.events if event.message.startswith("training continues after")]
     assert restores or any(incident.action == "replace_node" for incident in group.group.incidents)
     assert not any(incident.lost_steps for incident in group.group.incidents)
+    assert not any(event.reason == "WorkSkipped" for event in group.group.events)
     assert all("; 0 steps lost" in message for message in restores)
 
 

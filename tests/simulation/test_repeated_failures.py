@@ -68,6 +68,17 @@ def test_a_broken_evaluation_ends_the_job_or_warns(run: Run, has_older_state: bo
     assert group.group.reason == ("UserError" if has_older_state else "")
 
 
+def test_an_evaluation_that_crashes_runs_twice_and_warns(run: Run) -> None:
+    group = training(run, nodes=2)
+    group.rate = 1  # each step gets a snapshot
+    group.rank_fails("kill", run.clock.now())
+    trains_again(run, group)
+    group.broken_step = step = group.ranks[0].step + 10
+    group.broken_signal = 11
+    until(run, lambda: group.group.best_step > step)
+    assert [incident.last_step for incident in group.group.incidents[1:]] == [step, step]
+
+
 def test_a_long_job_outlasts_a_minute_without_its_data(run: Run) -> None:
     group = training(run)
     group.shell.group = replace(group.group, started_at=run.clock.now() - 86_400)

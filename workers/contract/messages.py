@@ -178,6 +178,7 @@ class Failure:
     is_drill: bool = False
     is_excused: bool = False  # a kill or a likely outage, which says nothing about the script
     rerun_step: int | None = None  # the script failed after this step, and no restart has come past it yet
+    may_skip: bool = False  # a first crash, whose code a restart may skip without a warning. Stays set if one did
 
 
 @dataclass(frozen=True)

@@ -19,8 +19,7 @@ from workers.contract.messages import Failure, FailureClass, Outcome
 from workers.contract.protection import StartKind
 from workers.policy.causes import Cause
 from workers.policy.group import Group
-from workers.policy.hangs import STOPPED
-from workers.policy.second_try import CRASH_CLASSES, choose_pause, is_tied_to_step
+from workers.policy.second_try import CRASH_CLASSES, choose_pause, request_rerun
 from workers.policy.verdict import Verdict, secondary
 
 OUT_OF_MEMORY_BUDGET = 3
@@ -113,8 +112,9 @@ def _assess_failure(group: Group, now: float, verdict: Verdict) -> tuple[Failure
     failure = replace(failure, is_drill=verdict.drill is not None, is_excused=verdict.from_outside or _may_be_outage(group, verdict))
     blamed = group.report_of(verdict.rank)
     is_crash = verdict.kind in CRASH_CLASSES and verdict.cause in CRASHES and not failure.is_excused
-    if is_crash and blamed and blamed.os_state != STOPPED and is_tied_to_step(group, failure, blamed):
-        return replace(failure, rerun_step=blamed.step), 0
+    is_sigstop = verdict.cause == Cause.HANG and verdict.kind == FailureClass.INFRASTRUCTURE
+    if is_crash and not is_sigstop:
+        return request_rerun(group, failure, blamed), 0
     is_error = verdict.kind == FailureClass.USER and verdict.cause in ERRORS
     lacks_room = verdict.kind in (FailureClass.OUT_OF_MEMORY, FailureClass.DISK_FULL) and not verdict.drill
     if not (is_error or lacks_room) or blamed is None or blamed.serves:

@@ -17,7 +17,7 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.policy.checkpoint_actions import Unpin
 from workers.policy.group import Group, Observation, Stage, holders
 from workers.policy.locating import is_in_all_slots, older_states
-from workers.policy.second_try import choose_rerun_base
+from workers.policy.second_try import choose_rerun_base, is_crash_untested, revoke_skip
 from workers.policy.verification import MAX_REPEAT_SECONDS, find_exemption, is_proven, last_clear_verdict, repeat_base
 
 NO_BASE = f"KeepStep goes back only if a snapshot lies right before an update, at most one step or {MAX_REPEAT_SECONDS:.0f} s earlier"
@@ -86,6 +86,8 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
     steps = [rank.step or 0 for rank in restored if rank.first_step_at or rank.exit_code != 0]  # the others have skipped their loop
     if all(step >= restore.newest_step for step in steps):
         return group
+    if group.stage is Stage.STOPPING and is_crash_untested(group, restore.newest_step):
+        return revoke_skip(group, restore.newest_step)  # the next start writes these files again, or warns
     return group.say(now, EventReason.WORK_SKIPPED, STALE_FILES.format(base=restore.step, newest=restore.newest_step))
 
 

@@ -1,7 +1,7 @@
 """PURE: makes the restart after an error of the script a fair test. It waits out a short outage, and runs the failed code again.
 
 That code may follow ``run.step``, as an evaluation does. Only a start from before that step is sure to reach it.
-A crash or hang may come from outside. So it costs no step, and only warns if it is tied to its step.
+A crash or hang may come from the node. So it gets one cheap test. If it returns there, the job goes on with a warning.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from workers.policy.verification import is_worth_repeating
 
 PAUSE_SHARE = 0.02  # of the time that the job has trained since its last error
 LONGEST_PAUSE_S = 180.0
-SHORTEST_PERIOD = 10  # steps; unrelated crashes would often fit a shorter one
+MAX_CRASH_RERUN_STEPS = 2
 CRASH_CLASSES = (FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN)
 SKIPPED = (
     "The script failed after step {step}, and its restart may have skipped the code that failed, such as an evaluation or a save. "
@@ -34,14 +34,30 @@ def choose_pause(group: Group, blamed: RankReport, now: float) -> int:
     return int(min(LONGEST_PAUSE_S, PAUSE_SHARE * min([trained_s, *since_errors])))
 
 
-def is_tied_to_step(group: Group, crash: Failure, blamed: RankReport) -> bool:
-    """Return whether a crash has returned after the same step, or after three multiples of a period in a row. ``group`` lacks it."""
-    step = crash.step
-    if not step or not blamed.step or blamed.step < step - 1 or blamed.restored is None:  # other ranks may be a step ahead
-        return False
-    earlier = {f.step for f in group.failures if f.step and f.signature == crash.signature and not f.is_excused}
-    periods = (step - other for other in earlier if step - other >= SHORTEST_PERIOD)
-    return step in earlier or any(step - 2 * period in earlier and step % period <= 1 for period in periods)  # loops count from 0 or 1
+def request_rerun(group: Group, crash: Failure, blamed: RankReport | None) -> Failure:
+    """Add the step whose code may have caused a crash or hang. ``group`` lacks the new failure."""
+    rank = blamed or min(group.ranks, key=lambda each: each.step or 0, default=None)
+    if rank is None or rank.restored is None or not rank.step or rank.step < (crash.step or 0) - 1:  # other ranks may be a step ahead
+        return crash
+    earlier = [f for f in group.failures if f.signature == crash.signature]
+    is_second = _count_crashes(group, rank.step) > 0 or any(f.may_skip for f in earlier[-1:])
+    return replace(crash, rerun_step=rank.step, may_skip=not is_second)
+
+
+def _count_crashes(group: Group, step: int) -> int:
+    return sum(f.rerun_step == step and f.kind in CRASH_CLASSES for f in group.failures)
+
+
+def is_crash_untested(group: Group, step: int) -> bool:
+    """Return whether the next start should run ``step`` again, to see if a crash returns."""
+    return _count_crashes(group, step) == 1 and not _has_abandoned_repeat(group, step)
+
+
+def _has_abandoned_repeat(group: Group, step: int) -> bool:
+    """``abandon_repeat`` costs no budget, so it must not loop."""
+    was_repeating = group.restore is not None and group.restore.newest_step == step
+    has_new_incident = group.recovery is not None and group.recovery.incident.generation == group.generation
+    return was_repeating and not has_new_incident
 
 
 def choose_rerun_base(group: Group, newest_step: int, headers: Collection[SketchHeader]) -> int | None:
@@ -49,9 +65,9 @@ def choose_rerun_base(group: Group, newest_step: int, headers: Collection[Sketch
 
     ``headers``: the sketches of the older states that can be restored. Only an error that the job has had before is worth a long way."""
     errors = {f.signature for f in group.failures if f.rerun_step == newest_step and f.kind not in CRASH_CLASSES}
-    was_repeating = group.restore is not None and group.restore.newest_step == newest_step
-    has_new_incident = group.recovery is not None and group.recovery.incident.generation == group.generation
-    if not errors or (was_repeating and not has_new_incident):  # ``abandon_repeat`` costs no budget, so it must not loop
+    if not errors and is_crash_untested(group, newest_step):
+        return max((header.base_step for header in headers if newest_step - header.base_step <= MAX_CRASH_RERUN_STEPS), default=None)
+    if not errors or _has_abandoned_repeat(group, newest_step):
         return None
     has_returned = any(f.signature in errors and f.rerun_step != newest_step for f in group.failures)
     return max((header.base_step for header in headers if has_returned or is_worth_repeating(header, newest_step)), default=None)
@@ -62,11 +78,17 @@ def settle_errors(group: Group, now: float, has_finished: bool = False) -> Group
     for step in sorted({f.rerun_step for f in group.failures if f.rerun_step is not None}):
         if not has_finished and sum((rank.step or 0) > step for rank in group.ranks) < group.spec.world_size:
             continue
-        group = replace(group, failures=tuple(replace(f, rerun_step=None) if f.rerun_step == step else f for f in group.failures))
-        if not all(_has_repeated(group, rank, step) for rank in group.ranks):
+        if all(_has_repeated(group, rank, step) for rank in group.ranks):
+            group = revoke_skip(group, step)  # unused, so the next such crash gets it
+        elif not all(f.may_skip for f in group.failures if f.rerun_step == step):
             failed = group.incidents[-1].generation if group.incidents else group.generation - 1
             group = group.say(now, EventReason.WORK_SKIPPED, SKIPPED.format(step=step, job=group.spec.job_id), generation=failed)
+        group = replace(group, failures=tuple(replace(f, rerun_step=None) if f.rerun_step == step else f for f in group.failures))
     return group
+
+
+def revoke_skip(group: Group, step: int) -> Group:
+    return replace(group, failures=tuple(replace(f, may_skip=False) if f.rerun_step == step else f for f in group.failures))
 
 
 def _has_repeated(group: Group, rank: RankReport, step: int) -> bool:

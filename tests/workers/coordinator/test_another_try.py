@@ -33,6 +33,7 @@ assert total[0] == sum(range(30))
 """
 # After the first error, the resume is proven, so verification alone would repeat no step.
 BROKEN_EVALUATION = "(run.steps, generation) == (7, 0) or run.steps == 20 > first"
+SEGFAULT = "os.kill(os.getpid(), 11)"
 FAILED_READ, FULL_DISK = "OSError(errno.EIO, 'Input/output error')", "OSError(errno.ENOSPC, 'No space left on device')"
 
 
@@ -46,7 +47,8 @@ FAILED_READ, FULL_DISK = "OSError(errno.EIO, 'Input/output error')", "OSError(er
         pytest.param("run.steps == 1 > first", "KeyError('lable')", ("SUCCEEDED", 1, 30, True), "code 0", id="no older snapshot"),
         pytest.param("run.steps > first", "KeyError('lable')", ("FAILED", 3, 3, True), "after each step", id="typo after run.step"),
         pytest.param("run.steps == 7 * (generation + 1)", "MemoryError", ("SUCCEEDED", 4, 30, False), "code 0", id="leak"),
-        pytest.param("run.steps == 20 > first", "os.kill(os.getpid(), 11)", ("SUCCEEDED", 2, 30, True), "code 0", id="segfault"),
+        pytest.param(BROKEN_EVALUATION, SEGFAULT, ("SUCCEEDED", 3, 30, True), "code 0", id="segfault"),
+        pytest.param("run.steps in (10, 20, 30) and run.steps > first + 1", SEGFAULT, ("SUCCEEDED", 3, 30, False), "code 0", id="bad node"),
         pytest.param("run.steps == 7", FULL_DISK, ("LOST", 2, 7, False), "Free some space", id="full disk"),
     ],
 )

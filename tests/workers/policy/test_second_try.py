@@ -17,11 +17,13 @@ from workers.policy.causes import Cause
 from workers.policy.ending import finish
 from workers.policy.group import Group, Stage
 from workers.policy.restart import decide_group
+from workers.policy.second_try import settle_errors
 from workers.policy.verdict import Verdict
 
 AUTO = spec(max_user_errors="auto")
 EARLIER = Failure(NOW - 600, FailureClass.USER, "exception", "ValueError", 20)
 ERROR = replace(EARLIER, step=40, rerun_step=40)
+CRASH = replace(ERROR, kind=FailureClass.INFRASTRUCTURE, cause="signal", signature="signal SIGSEGV")
 REPEAT = RestoreOrder(Source.MEMORY, 39, newest_step=40, held_step=40)
 NEWEST = RestoreOrder(Source.MEMORY, 40)
 
@@ -36,7 +38,10 @@ def count_warnings(after: Group) -> int:
         pytest.param(39, {}, 39, id="one step"),
         pytest.param(39, {"failures": (EARLIER,)}, 40, id="an error that is over"),
         pytest.param(39, {"failures": (replace(ERROR, rerun_step=41),)}, 40, id="repeated anyway"),
-        pytest.param(39, {"failures": (replace(ERROR, kind=FailureClass.INFRASTRUCTURE),)}, 40, id="a crash costs no step"),
+        pytest.param(39, {"failures": (CRASH,)}, 39, id="a crash"),
+        pytest.param(38, {"failures": (CRASH,)}, 38, id="may cost two steps"),
+        pytest.param(37, {"failures": (replace(CRASH, step=20, rerun_step=None), CRASH)}, 40, id="but never three"),
+        pytest.param(39, {"failures": (CRASH, replace(CRASH, signature="hang"))}, 40, id="and gets one test"),
         pytest.param(30, {}, 40, id="too costly for a first error"),
         pytest.param(30, {"failures": (EARLIER, ERROR)}, 30, id="but not if it returns"),
         pytest.param(39, {"restore": REPEAT, "recovery": recovery()}, 40, id="the step cannot be repeated"),
@@ -101,25 +106,60 @@ SEGFAULT = Verdict(FailureClass.INFRASTRUCTURE, Cause.SIGNAL, 0, "", "signal SIG
 HANG = Verdict(FailureClass.UNKNOWN, Cause.HANG, 0, "", "hang at evaluate", NOW)
 
 
+def crash(before: Group, verdict: Verdict, reached: int, **facts: Any) -> Group:
+    ranks = (rank(0, **{"step": reached, "restored": 0} | facts), rank(1, step=reached, restored=0))
+    return charge(replace(before, best_step=reached, ranks=ranks, reports_steps=True), NOW, verdict)[0]
+
+
+def train_past(before: Group, step: int, start: int) -> Group:
+    ranks = tuple(rank(i, step=step + 1, restored=start) for i in (0, 1))
+    return settle_errors(replace(before, ranks=ranks, restore=RestoreOrder(Source.MEMORY, start)), NOW)
+
+
 @pytest.mark.parametrize(
-    ("verdict", "steps", "facts", "warnings"),
+    ("verdict", "facts", "rerun_step"),
     [
-        pytest.param(SEGFAULT, (40,), {}, 0, id="once"),
-        pytest.param(SEGFAULT, (40, 40), {}, 1, id="again after the repeated step"),
-        pytest.param(SEGFAULT, (40, 40), {"step": None}, 0, id="during the restart"),
-        pytest.param(SEGFAULT, (20, 30, 33, 40), {}, 1, id="every 10 steps"),
-        pytest.param(HANG, (14, 27, 40), {}, 1, id="every 13 steps, counted from 0"),
-        pytest.param(SEGFAULT, (7, 20, 31, 40), {}, 0, id="at random"),
-        pytest.param(SEGFAULT, (16, 28, 40), {}, 0, id="by a timer"),
-        pytest.param(SEGFAULT, (34, 37, 40), {}, 0, id="in quick succession"),
-        pytest.param(HANG, (40, 40), {"os_state": "T"}, 0, id="SIGSTOP"),
-        pytest.param(replace(SEGFAULT, signal=9), (40, 40), {}, 0, id="SIGKILL"),
-        pytest.param(replace(HANG, drill="hang"), (40, 40), {}, 0, id="drills"),
+        pytest.param(SEGFAULT, {}, 40, id="segfault"),
+        pytest.param(HANG, {"step": 39}, 39, id="another rank is ahead"),
+        pytest.param(replace(HANG, rank=None), {}, 40, id="all ranks hang"),
+        pytest.param(SEGFAULT, {"step": None}, None, id="during the restart"),
+        pytest.param(SEGFAULT, {"step": 30}, None, id="in code that has passed before"),
+        pytest.param(SEGFAULT, {"restored": None}, None, id="without snapshots"),
+        pytest.param(replace(HANG, kind=FailureClass.INFRASTRUCTURE), {}, None, id="SIGSTOP"),
+        pytest.param(replace(SEGFAULT, signal=9), {}, None, id="SIGKILL"),
+        pytest.param(replace(HANG, drill="hang"), {}, None, id="drill"),
+        pytest.param(replace(SEGFAULT, cause=Cause.NODE_LOST, rank=None), {}, None, id="lost node"),
+        pytest.param(replace(SEGFAULT, cause=Cause.AGENT_LOST, rank=None), {}, None, id="lost agent"),
     ],
 )
-def test_a_skipped_crash_warns_if_it_recurs(verdict: Verdict, steps: tuple[int, ...], facts: dict[str, Any], warnings: int) -> None:
-    after = group(Stage.TRAINING, restore=NEWEST, reports_steps=True)
-    for step in steps:
-        after, _ = charge(replace(after, best_step=step, ranks=(rank(0, **{"step": step, "restored": 0} | facts),)), NOW, verdict)
-    seen = ranks_seen(*(rank(i, step=41, restored=40) for i in (0, 1)))
-    assert count_warnings(decide_group(after, seen, NOW).group) == warnings
+def test_which_crashes_run_again(verdict: Verdict, facts: dict[str, Any], rerun_step: int | None) -> None:
+    assert crash(group(Stage.TRAINING), verdict, 40, **facts).failures[-1].rerun_step == rerun_step
+
+
+@pytest.mark.parametrize(
+    ("steps_and_starts", "warnings"),
+    [
+        pytest.param([(20, 19), (30, 29), (40, 39)], 0, id="a failing node"),
+        pytest.param([(7, None), (7, 7), (31, None), (31, 31)], 2, id="each evaluation"),
+        pytest.param([(7, None), (7, 6)], 0, id="the third try passes"),
+        pytest.param([(7, 7)], 0, id="untested once"),
+        pytest.param([(7, 7), (31, 31)], 1, id="untested twice in a row"),
+        pytest.param([(7, 7), (20, 19), (31, 31)], 0, id="a test has passed in between"),
+    ],
+)
+def test_a_skipped_crash_warns_if_it_recurs(steps_and_starts: list[tuple[int, int | None]], warnings: int) -> None:
+    after = group(Stage.TRAINING)
+    for step, start in steps_and_starts:
+        after = crash(after, SEGFAULT, step)
+        after = after if start is None else train_past(after, step, start)
+    assert count_warnings(after) == warnings
+
+
+@pytest.mark.parametrize("signal", [9, 11])
+@pytest.mark.parametrize(("start", "warnings"), [(39, 0), (40, 1)])
+def test_an_interrupted_rerun_warns_only_if_no_other_follows(signal: int, start: int, warnings: int) -> None:
+    before = crash(group(Stage.TRAINING, restore=REPEAT, training=False), SEGFAULT, 40)
+    facts: dict[str, Any] = {"step": None, "restored": 39, "restored_at": NOW}
+    after = decide_group(before, ranks_seen(rank(0, **facts), rank(1, signal=signal, ended_at=NOW, **facts)), NOW).group
+    assert after.stage is Stage.STOPPING
+    assert count_warnings(train_past(after, 40, start)) == warnings
