@@ -5,7 +5,6 @@ Invariant: these values are public API, and the reference shows their comments t
 
 from __future__ import annotations
 
-import re
 from enum import Enum, auto
 
 from keepstep.compat import StrEnum
@@ -202,13 +201,6 @@ WARNINGS: dict[str, Affects] = {
 RECURRING = frozenset({EventReason.SAVING_OVERDUE, EventReason.DIVERGED, EventReason.REPLICAS_DIFFER, EventReason.SLOWDOWN})
 
 
-def reword_message(message: str) -> str:
-    """Put the class `unknown` and the source `none` of an incident's messages into plain words. Records and JSON keep those values."""
-    message = re.sub(r"^unknown: ", "cause unclear: ", message)
-    return re.sub(r"^(\w+: recovered in (at least )?[\d.]+ s from) none\b", r"\1 the start", message)
-
-
 def mark_source(message: str, source: str = "job") -> str:
     """Return the message for people to read. If the job has written any of it, it says so first."""
-    message = reword_message(message)
     return message if source == CONTROL or not message else f"[job] {message}"

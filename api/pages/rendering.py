@@ -10,14 +10,13 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from api.pages import assets, formats
 from api.server import auth, sessions
-from keepstep.reasons import reword_message
 from keepstep.units import format_amount
 from orchestrator.core.access import Permission
 
 POLL = "KeepStep-Poll"  # request header of the script's polls
 FILTERS = (
     formats.count, formats.plural, formats.number, formats.percent, formats.money, formats.duration, formats.when, formats.ago,
-    formats.zone, reword_message,
+    formats.zone,
 )  # fmt: skip
 TEMPLATES = Environment(
     loader=PackageLoader("api.pages"), autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True, auto_reload=False

@@ -66,11 +66,11 @@ while (step := run.steps + 1) <= 20:
     if is_first and (step, run.rank) == (15, 1):
         if case == "flip":
             ddp.module[2].weight.data.view(torch.int32)[0, 0] ^= 1 << 20
-        if case == "inner":
+        if case in ("inner", "kill"):
             os.kill(os.getpid(), 9)
     if is_first and (case, step, run.rank) == ("late", 18, 1):
         os.kill(os.getpid(), 9)
-    if case in ("inner", "no_sync", "late"):
+    if case in ("inner", "no_sync", "late", "kill"):
         torch.distributed.barrier()
     run.step()
 if case == "ema" and run.rank == 0:
@@ -111,7 +111,7 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
 
     async def main(case: str, nodes: int = 1, ranks: int = 2) -> Group:
         fields: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "every_steps": 12, "env": {"CASE": case}}
-        fields |= {"snapshot_every_steps": 1} if case == "late" else {}
+        fields |= {"snapshot_every_steps": 1} if case in ("late", "kill") else {}
         async with coordinated(led_spec(tmp_path, nodes, processes_per_node=ranks // nodes, **fields), monkeypatch, SCRIPT) as local:
             await local.until(lambda: local.coordinator.group.stage is Stage.ENDED, 240)
             group = local.coordinator.group
@@ -139,6 +139,12 @@ def test_a_flipped_bit_is_repaired(train: Train, nodes: int, ranks: int, blamed:
     (alarm,) = list_alarms(group)
     assert "rank 1 differs from that of rank 0 in model/2.weight" in alarm
     assert [(i.cause, i.blamed_rank, i.resumed_step) for i in group.incidents] == [("replicas_differ", blamed, 12)]
+
+
+@pytest.mark.parametrize("nodes", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
+def test_a_restart_says_if_it_could_hide_a_flipped_bit(train: Train, nodes: int) -> None:
+    (message,) = [event.message for event in train("kill", nodes).events if event.reason == EventReason.RECOVERED]
+    assert ("not compared in full" in message) == (nodes == 1)
 
 
 def test_a_script_that_bypasses_ddp_is_named_and_resumes_exactly(train: Train, tmp_path: Path) -> None:

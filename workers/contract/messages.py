@@ -327,7 +327,8 @@ class Incident:
     def message(self) -> str:
         """The incident in one line."""
         follows = ": ".join(filter(None, (FOLLOW_UPS[self.action], self.action_reason)))
-        return "; ".join(filter(None, (f"{self.kind}: {self.evidence}", self.hint, follows)))
+        kind = "cause unclear" if self.kind == FailureClass.UNKNOWN else self.kind
+        return "; ".join(filter(None, (f"{kind}: {self.evidence}", self.hint, follows)))
 
 
 @dataclass(frozen=True)

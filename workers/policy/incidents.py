@@ -242,6 +242,8 @@ def now_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gro
     if incident is not None:
         incident = _with_earlier(incident, [i for i in outage if i.key != incident.key])
         message = f"{incident.cause}: {_how_recovered(group, incident)}{_describe_cost(group, incident)}"
+        if (step := group.replicas.uncompared_after) is not None:
+            message += f"; a flipped bit after step {step} may go unnoticed, because the replicas were not compared in full"
         group = group.say(now, EventReason.RECOVERED, message, incident.blamed_rank)
     full = len(group.spec.nodes) == group.spec.resources.nodes  # then all sizes get another chance
     elastic = group.roster.elastic or all(r.elastic for r in ranks)
@@ -261,6 +263,10 @@ def _with_earlier(incident: Incident, earlier: Sequence[Incident]) -> Incident:
     )
 
 
+def name_source(source: Source) -> str:
+    return "the start" if source is Source.NONE else source
+
+
 def _how_recovered(group: Group, incident: Incident) -> str:
     is_counted = group.counted_step is not None
     if is_counted and incident.resumed_step == 0:
@@ -270,7 +276,7 @@ def _how_recovered(group: Group, incident: Incident) -> str:
     if incident.recovery_seconds is None:
         return "the script runs again, but KeepStep cannot tell which steps it repeats"
     if "first_step" in incident.phases_ms:
-        source = "the script's own checkpoint" if is_counted else incident.restored_from
+        source = "the script's own checkpoint" if is_counted else name_source(incident.restored_from)
         return f"recovered in {'at least ' * incident.at_least}{incident.recovery_seconds:.3f} s from {source}"
     silent = "the script has made no new step" if group.reports_steps or is_counted else "the script reports no steps"
     return f"relaunched in {incident.recovery_seconds:.3f} s; {silent}, so KeepStep cannot tell when training continued"

@@ -30,6 +30,7 @@ class Difference:
 class ReplicaState:
     difference: Difference | None = None  # until a later generation has restored its state
     blames_script: bool = False
+    uncompared_after: int | None = None  # the last restart may have hidden a difference that began after this step
 
     @property
     def stay_apart(self) -> bool:

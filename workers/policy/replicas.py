@@ -14,7 +14,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from keepstep.protocol.replicas import Occasion, ReplicaDigest
+from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
+from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_actions import DifferenceNamed, NameDifference, SeparateReplicas
@@ -128,6 +130,16 @@ def is_uncompared(group: Group, seen: Observation, step: int) -> bool:
     by_step = _collect_digests(group, seen)
     has_replicas = any(agent.status.replicas or agent.status.replica_samples for agent in seen.agents if agent.status)
     return has_replicas and group.stage is not Stage.TRAINING and not (_has_separate(by_step) or _is_complete(group, by_step.get(step, {})))
+
+
+def note_uncompared(group: Group, seen: Observation, restore: RestoreOrder) -> Group:
+    """Remember whether ranks restore arrays of other ranks without a full comparison. No later digest could show that these differed."""
+    stored = _stored_step(group)
+    is_shared = restore.source is Source.PEER or group.spec.resources.processes_per_node > 1
+    is_new = restore.source in (Source.MEMORY, Source.PEER) and restore.step > stored
+    was_noted = not group.training and group.replicas.uncompared_after is not None  # by a start that failed
+    may_hide = is_new and (was_noted or (is_shared and is_uncompared(group, seen, restore.step)))
+    return group.with_replicas(uncompared_after=stored if may_hide else None)
 
 
 def _stored_step(group: Group) -> int:

@@ -17,10 +17,11 @@ from workers.policy.ending import STOP_LIMIT_S, close_group, lose_group
 from workers.policy.failing import disturbance, fail, stop_ranks
 from workers.policy.fetching import state_is_ready
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, all_stopped, holders
-from workers.policy.incidents import count_lost_steps, lost_text
+from workers.policy.incidents import count_lost_steps, lost_text, name_source
 from workers.policy.inheriting import drop_stale, has_inherited
 from workers.policy.locating import newest_generation, report_gone, skip_damaged, without_storage
 from workers.policy.repeating import is_doubtful_repeat, plan_repeat
+from workers.policy.replicas import note_uncompared
 from workers.policy.rollback import begin_repeat, drop_abandoned
 from workers.policy.verdict import Verdict
 from workers.policy.verification import begin_resume, complete_incidents, judge_resume
@@ -156,6 +157,7 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
     group = report_gone(group, seen, now, restore)
     group = begin_repeat(group, restore, now)
     group = count_lost_steps(group, restore)
+    group = note_uncompared(group, seen, restore)
     recovery = group.recovery
     if (group.move is not None or group.unfetched) and (recovery is None or recovery.incident.cause == Cause.SICK_NODE):
         group = group.say(now, EventReason.RESTORING, _moved_text(group, restore))
@@ -181,7 +183,7 @@ def _moved_text(group: Group, restore: RestoreOrder) -> str:
     if group.best_step is None:
         return "the script starts again, and continues from whatever it saved itself"
     lost = max(0, group.best_step - restore.reached_step)
-    return f"training continues after step {restore.reached_step}, from {restore.source}; {lost_text(group, lost)}"
+    return f"training continues after step {restore.reached_step}, from {name_source(restore.source)}; {lost_text(group, lost)}"
 
 
 def _disturbed(group: Group, seen: Observation, now: float) -> Turn | None:

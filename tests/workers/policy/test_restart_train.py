@@ -116,7 +116,7 @@ def test_incident(seen: Observation, cause: str, kind: FailureClass, blamed_rank
     assert (incident.cause, incident.kind, incident.blamed_rank, incident.blamed_node) == (cause, kind, blamed_rank, blamed_node)
     assert incident.blamed_node_name == blamed_node
     assert (incident.action, incident.generation, incident.last_step) == (action, GENERATION, 40)
-    assert incident.message.startswith(f"{kind}: ")
+    assert incident.message.startswith("cause unclear: " if kind == "unknown" else f"{kind}: ")
     assert [f.cause for f in after.failures] == [cause]
 
 

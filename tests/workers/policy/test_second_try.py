@@ -93,7 +93,7 @@ def test_only_an_error_that_returns_is_the_users(name: str) -> None:
     first = decide_group(group(Stage.TRAINING, given=AUTO), seen, NOW).group
     second = decide_group(group(Stage.TRAINING, given=AUTO, restore=REPEAT, failures=first.failures), seen, NOW).group
     assert [each.incidents[-1].kind for each in (first, second)] == ["unknown", "user_error"]
-    assert first.events[-1].message.startswith("unknown: rank 1 raised")
+    assert first.events[-1].message.startswith("cause unclear: rank 1 raised")
 
 
 def test_code_that_lacked_memory_runs_again_at_once() -> None:
