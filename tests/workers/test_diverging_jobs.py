@@ -17,7 +17,7 @@ from workers.contract.messages import GroupReport, Outcome
 from workers.contract.protection import Rollback
 from workers.metrics.history import JobHistory
 from workers.policy.divergence import handle_divergence
-from workers.policy.group import Group, Stage, Turn
+from workers.policy.group import Group, Observation, Stage, Turn
 
 pytestmark = pytest.mark.slow
 SCRIPT = """
@@ -142,4 +142,17 @@ def test_nan_that_no_coordinator_saw_shows_after_the_restart(tmp_path: Path, mon
     report = train(tmp_path, monkeypatch, "nan", 130, script=SCRIPT + kill)
     assert (report.outcome, report.incidents[-1].resumed_step) == (Outcome.SUCCEEDED, 100)
     assert "since step 130" in report.incidents[-1].message
+    np.testing.assert_allclose(keepstep.load(report.checkpoints[-1].url).read("state")["w"], 0.99**250)
+
+
+def test_a_rise_that_no_coordinator_saw_shows_without_another_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def miss_the_first(group: Group, seen: Observation, now: float) -> Turn | None:
+        is_new = any(agent.status and agent.status.rise and agent.status.rise.generation for agent in seen.agents)
+        return handle_divergence(group, seen, now) if is_new else None
+
+    monkeypatch.setattr("workers.policy.restart.handle_divergence", miss_the_first)
+    monkeypatch.setattr("workers.metrics.recorder.CHECK_S", 60.0)
+    script = SCRIPT + "if os.environ['KEEPSTEP_GENERATION'] == '0': os.kill(os.getpid(), 9)"
+    report = train(tmp_path, monkeypatch, "1000", 130, script=script, divergence="roll_back", verification="skip", snapshot_every_steps=1)
+    assert (report.outcome, [incident.resumed_step for incident in report.incidents]) == (Outcome.SUCCEEDED, [250, 100])
     np.testing.assert_allclose(keepstep.load(report.checkpoints[-1].url).read("state")["w"], 0.99**250)

@@ -408,7 +408,7 @@ class Supervisor:
                 self.fetch.cancel()
                 self.stuck = await self.ranks.stop(generation)
                 if self.ranks.all_succeeded:  # the job ends, so later warnings would reach no user
-                    await asyncio.to_thread(self.recorder.finish_check)
+                    await asyncio.to_thread(self.recorder.finish_check, self.ranks.generation)
                 self.files.stopped(generation)  # before the survey, which makes this node count as stopped
                 if not self.stuck:
                     await self._survey()

@@ -90,6 +90,7 @@ class MetricRecorder:
         self._buffers: dict[tuple[int, bool], _Buffer] = {}  # by generation, and whether it is the last rank's
         self._lock = threading.Lock()  # for ``_buffers`` and ``_waiting``; never held while we use storage
         self._wake = threading.Event()
+        self._finished = -1  # set by ``finish_check``
         self._deadline = 0.0  # set by ``close``
         self._failing = self._is_draining = False
         self._thread = threading.Thread(target=self._run, name="keepstep-metrics", daemon=True)
@@ -100,8 +101,9 @@ class MetricRecorder:
     def flush_soon(self) -> None:
         self._wake.set()
 
-    def finish_check(self) -> None:
-        """Wait until the check has seen all values, at most CHECK_S seconds."""
+    def finish_check(self, generation: int) -> None:
+        """Wait until the checks have seen all values of the job's last ``generation``, at most CHECK_S seconds."""
+        self._finished = generation
         flushed = threading.Event()
         with self._lock:
             self._waiting.append(flushed)
@@ -143,6 +145,8 @@ class MetricRecorder:
             waiting, self._waiting = self._waiting, []
         try:
             busy, self._failing = self.flush(), False
+            if waiting:
+                self._find_earlier_rise(self._finished)
         except Exception as error:  # storage libraries raise many types
             if not self._failing:
                 _log.warning("storing metrics failed; KeepStep keeps trying: %s", error)
@@ -197,6 +201,15 @@ class MetricRecorder:
         if full:
             buffer.free(buffer.stored)
         return full
+
+    def _find_earlier_rise(self, generation: int) -> None:
+        """Check the history if a resumed generation has ended without reporting a loss, and so without a watch."""
+        resume = self.check.pending.get(generation)
+        if resume is None or any(buffer.watch for number, buffer in self._open_buffers() if number == generation):
+            return
+        for is_last_rank in (False, True):
+            if losses := [*filter(is_loss, History(self._url, is_last_rank=is_last_rank).names())][:MAX_LOSSES]:
+                self._begin_watch(generation, is_last_rank, {*losses, STAGE}, resume.step + 1)
 
     def _begin_watch(self, generation: int, is_last_rank: bool, names: set[str], first_step: int) -> RiseWatch:
         """Return a watch that knows the losses from before a restart. Report their rise, because its alarm may have been lost."""
