@@ -25,7 +25,7 @@ from orchestrator.core.holds import PAUSE_WITHIN_S, Hold, at_rung
 from orchestrator.core.lost_attempts import ON_PURPOSE, REQUEUED, gained, lose, record_loss_while_leaving, relaunch
 from orchestrator.core.missing_files import explained
 from orchestrator.core.model import Attempt, GroupView, Job, Presence
-from orchestrator.core.reports import learn, tell_problem
+from orchestrator.core.reports import learn, refuse_outdated, tell_problem
 from orchestrator.core.scheduling.turns import EXCUSED_S
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.unsaved_work import unsaved_remark
@@ -100,7 +100,7 @@ def decide_job(
         tell_problem(d, view.invalid)
     report = _news(view, attempt)
     if report is not None:
-        report = explained(report, job)
+        report = explained(refuse_outdated(report, job, attempt), job)
     stale = view.presence is Presence.PRESENT and report is None  # a new coordinator has nothing to report until it finds its agents
     presence = Presence.SILENT if stale else view.presence
     seen = ObservedGroup(presence, report, roots, _reachability(d, presence), view)

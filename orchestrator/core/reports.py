@@ -9,16 +9,16 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TypeVar
 
-from keepstep.reasons import EventReason
+from keepstep.reasons import EventReason, Reason
 from orchestrator.core.decision import JobDecision
-from orchestrator.core.model import Event, attempt_source
+from orchestrator.core.model import Attempt, Event, Job, attempt_source
 from orchestrator.core.overdue import watch_saving
 from orchestrator.core.pace import Behind
 from orchestrator.core.scheduling.turns import next_turn
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.core.trial_moves import watch_nodes
 from orchestrator.core.verification import pause_if_differs, record_incidents
-from workers.contract.messages import TERM_NUMBERS, Failure, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, Outcome
+from workers.contract.messages import STATE_LOST, TERM_NUMBERS, Failure, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, Outcome
 from workers.policy.budget import trim_failures
 from workers.policy.group import KEPT_INCIDENTS
 from workers.policy.incidents import correct_outage, recovered, resume_outage, resumed, resumed_by_script, with_later_loss
@@ -34,6 +34,19 @@ def tell_problem(d: JobDecision, problem: str) -> None:
     if problem not in intake.problems and len(intake.problems) < MAX_PROBLEMS:
         d.tell(EventReason.RECORD_INCOMPLETE, f"KeepStep left out invalid data from a report of attempt {d.attempt.number}: {problem}")
         d.learn_attempt(intake=replace(intake, problems=(*intake.problems, problem)))
+
+
+def refuse_outdated(report: GroupReport, job: Job, attempt: Attempt) -> GroupReport:
+    """Count the attempt as lost if a new coordinator has begun with a state from before a generation that trained.
+
+    Agents get the state with each launch, so a copy that only lags has that generation."""
+    trained, found = job.turn.site, report.takeover_generation
+    is_new = report.version // TERM_NUMBERS > attempt.report_version // TERM_NUMBERS
+    is_outdated = is_new and trained and found is not None and (report.attempt, found) < (trained.attempt, trained.generation)
+    if not is_outdated or report.outcome in (Outcome.SUCCEEDED, Outcome.FAILED):
+        return report
+    report = replace(report.without_history(), ranks=())
+    return report if report.outcome else replace(report, outcome=Outcome.LOST, reason=Reason.NODE_LOST, message=STATE_LOST)
 
 
 def learn(d: JobDecision, report: GroupReport) -> None:

@@ -390,7 +390,8 @@ class SimAgent:
         return ReplicaDigest(self.authors[step][1], step, self.replica_at(step) if self.drifts else 0)
 
     def _holding(self, rank: int, step: int) -> StoredSnapshot:
-        return StoredSnapshot(rank, step, self.generation, 0, False, self.large or not self.damaged, True, verified=not self.large)
+        generation = self.authors[step][1] if step in self.authors else self.generation
+        return StoredSnapshot(rank, step, generation, 0, False, self.large or not self.damaged, True, verified=not self.large)
 
     def _report(self, rank: SimRank) -> RankReport:
         ended = rank.ended_at is not None

@@ -39,3 +39,19 @@ def test_the_job_keeps_its_progress(run: Run, monkeypatch: pytest.MonkeyPatch, k
     after, successor = run.job(job_id), run.cluster.groups[job_id, run.job(job_id).attempt].group
     assert (successor.restore.step, after.attempt, after.generation) == (80, attempt, before.generation + 1)
     assert after.protection.rollbacks == before.protection.rollbacks
+
+
+def test_the_server_refuses_a_state_that_no_node_knows_to_be_old(run: Run) -> None:
+    group = training(run, nodes=2)
+    job_id, old = group.spec.job_id, group.agents[0].kept
+    group.gets_nan()
+    until(run, lambda: run.job(job_id).checkpoint_step == 80 and group.ranks[0].step > 85)
+    before, step = run.job(job_id), group.ranks[0].step
+    group.coordinator_dies(run.clock.at, 2.0)
+    for agent in group.agents:
+        agent.dies(run.clock.at, 1.0)
+        agent.kept = old
+    until(run, lambda: run.job(job_id).checkpoint_step != 80)
+    after = run.job(job_id)
+    assert (after.checkpoint_step, after.attempt, after.protection.rollbacks) == (100, 2, before.protection.rollbacks)
+    assert run.cluster.groups[job_id, 2].group.restore.reached_step == step

@@ -362,6 +362,7 @@ class ResumeResult:
     verification_steps: int = 0
 
 
+STATE_LOST = "the coordinator was lost together with all nodes that kept its state, so the job starts another attempt"
 TERM_NUMBERS = 1_000_000_000  # report and event numbers per coordinator term
 
 
@@ -458,4 +459,10 @@ class GroupReport:
     revision: int | None = None  # of its budgets and secrets; None: a coordinator of 0.2, which takes no changes
     resumes: Annotated[tuple[ResumeResult, ...], Limits(200)] = ()  # of this attempt, oldest first
     first_restore: FirstRestore | None = None
+    takeover_generation: int | None = None  # of the saved state that this coordinator began with, if any
     schema: int = SCHEMA
+
+    def without_history(self) -> GroupReport:
+        """An outdated state must not overwrite what the server knows. The next attempt might repeat an old rollback, for example."""
+        without_steps = replace(self, step=None, best_step=None, resumed_step=None, checkpoint_step=None)
+        return replace(without_steps, checkpoints=(), checks=(), incidents=(), protection=None)

@@ -12,7 +12,7 @@ from dataclasses import replace
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason, Reason
 from workers.contract.group_spec import GroupSpec, RestartPolicy
-from workers.contract.messages import TERM_NUMBERS, Grant, GroupPhase, GroupReport, Outcome, StaleServer
+from workers.contract.messages import STATE_LOST, TERM_NUMBERS, Grant, GroupPhase, GroupReport, Outcome, StaleServer
 from workers.policy.accounting import timesheet
 from workers.policy.actions import Action, AllowRestore, Launch, Regroup, RestartRank, StopRanks
 from workers.policy.checkpoint_schedule import save_progress
@@ -27,7 +27,6 @@ _PROGRESS = ("books", "best_step", "counted_step", "longest_pause")  # these cha
 BOOKS_S = 60.0  # between saves, if only steps and books change
 TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
 FIND_S = 60.0  # the same for a new group, or while an agent may know a newer state
-STATE_LOST = "the coordinator was lost together with all nodes that kept its state, so the job starts another attempt"
 
 FollowsState = StopRanks | Launch | AllowRestore | Regroup | RestartRank  # the state is saved before these orders, or with them
 
@@ -62,13 +61,6 @@ def _to_keep(group: Group) -> Group:
     return replace(group, ranks=(), serving=(), books=replace(group.books, times={}))
 
 
-def _without_history(report: GroupReport) -> GroupReport:
-    """An outdated state must not overwrite what the server knows. The next attempt might repeat an old rollback, for example."""
-    return replace(
-        report, best_step=None, resumed_step=None, checkpoint_step=None, checkpoints=(), checks=(), incidents=(), protection=None
-    )
-
-
 class Shell:
     """``term``: 0 until it has taken over. ``sequence`` counts the states to save, ``version`` all changes."""
 
@@ -81,18 +73,20 @@ class Shell:
         self.keepers: dict[int, str | None] = {}  # index -> incarnation
         self._fence, self._most_keepers = fence, keepers
         self._saved: Group | None = None
+        self._takeover_generation: int | None = None
         self._ranks_reported: tuple[tuple[GroupPhase, int] | None, float] = None, now
 
     def take_over(self, found: Collection[Found], now: float) -> float:
         """Continue from the newest state, with a higher term. Return the time to which the clock must advance: deadlines in that state
         use the clock of the previous coordinator."""
         kept, outdated = _newest(found, self._most_keepers)
+        self._takeover_generation = kept.group.generation if kept else None
         known = max((term for one in found for term in (one.term, one.stamp[0])), default=0)
         self.term = max(known + 1, int(now))  # the clock keeps terms growing even if no agent remembers them
         group = replace(kept.group if kept else self.group, next_seq=self.term * TERM_NUMBERS)
         now = max(now, kept.at) if kept else now
         if outdated and group.outcome is None:
-            group = replace(group, generation=max(group.generation, *(one.status.generation for one in found)))
+            group = replace(group, is_outdated=True, generation=max(group.generation, *(one.status.generation for one in found)))
             group = group.close(now, Outcome.LOST, Reason.NODE_LOST, STATE_LOST)
         elif kept is not None:
             group = group.say(now, EventReason.COMPONENT_RESTARTED, "a new coordinator took over")
@@ -225,7 +219,8 @@ class Shell:
             run_ended=seen.run_ended,
             first_restore=group.first_restore,
             revision=self.revision,
+            takeover_generation=self._takeover_generation,
             resumes=group.verification.resumes,
             protection=group.protection if self.term else None,
         )
-        return _without_history(report) if group.message.startswith(STATE_LOST) else report
+        return report.without_history() if group.is_outdated else report

@@ -259,6 +259,7 @@ class Group:
     unsaved: str | None = None  # why the final state is not in storage
     ended_at: float | None = None
     fence: int = 0  # highest fencing token of any server; lower ones are refused
+    is_outdated: bool = False  # a newer state was lost, so the attempt ends
     preparing: str = ""  # what a node of the lineup does before it can get ready
     replicas: ReplicaState = field(default_factory=ReplicaState)
     protection: ProtectionState = field(default_factory=ProtectionState)
