@@ -19,7 +19,7 @@ from workers.contract.messages import Failure, FailureClass, Outcome
 from workers.contract.protection import StartKind
 from workers.policy.causes import Cause
 from workers.policy.group import Group
-from workers.policy.second_try import CRASH_CLASSES, choose_pause, request_rerun
+from workers.policy.second_try import CRASHES, ERRORS, choose_pause, is_crash, request_rerun
 from workers.policy.verdict import Verdict, secondary
 
 OUT_OF_MEMORY_BUDGET = 3
@@ -36,8 +36,6 @@ WAITS_FOR_DISK = "D"  # in /proc
 USER_REASONS = {Cause.INCOMPLETE: Reason.INCOMPLETE}
 # A restart would only repeat these, so they end the job whatever its budgets are.
 FINAL_REASONS = {Cause.LOW_PROTECTION: Reason.PROTECTION_TOO_LOW, Cause.INTERNAL_ERROR: Reason.INTERNAL_ERROR}
-ERRORS = (Cause.EXCEPTION, Cause.EXIT_CODE)
-CRASHES = (*ERRORS, Cause.SIGNAL, Cause.HANG)  # a node or the script may cause these
 
 
 class Stop(NamedTuple):
@@ -111,9 +109,8 @@ def _assess_failure(group: Group, now: float, verdict: Verdict) -> tuple[Failure
     failure = Failure(now, verdict.kind, verdict.cause.value, shorten_signature(verdict.signature), group.reached_step)
     failure = replace(failure, is_drill=verdict.drill is not None, is_excused=verdict.from_outside or _may_be_outage(group, verdict))
     blamed = group.report_of(verdict.rank)
-    is_crash = verdict.kind in CRASH_CLASSES and verdict.cause in CRASHES and not failure.is_excused
     is_sigstop = verdict.cause == Cause.HANG and verdict.kind == FailureClass.INFRASTRUCTURE
-    if is_crash and not is_sigstop:
+    if is_crash(failure) and not is_sigstop:
         return request_rerun(group, failure, blamed), 0
     is_error = verdict.kind == FailureClass.USER and verdict.cause in ERRORS
     lacks_room = verdict.kind in (FailureClass.OUT_OF_MEMORY, FailureClass.DISK_FULL) and not verdict.drill

@@ -14,6 +14,7 @@ from workers.policy.ending import STOP_LIMIT_S, give_up, lose_group
 from workers.policy.group import REPEAT_S, SHOWN, AgentSeen, Decision, Group, Observation, Recovery, Stage, gone_agents
 from workers.policy.incidents import amend, new_incident, put
 from workers.policy.lost_nodes import describe, losses
+from workers.policy.second_try import revoke_skip
 from workers.policy.verdict import OUR_BUG, Verdict
 
 LAUNCH_S = 180.0  # generous, because a busy machine forks slowly
@@ -111,6 +112,7 @@ def fail(group: Group, now: float, verdict: Verdict) -> Decision:
     """Record an incident, then restart the ranks, or end the attempt if a budget is spent."""
     blamed = group.report_of(verdict.rank)
     if verdict.kind is FailureClass.USER and not verdict.drill and blamed and _may_follow_from_repeat(group, blamed, verdict):
+        group = revoke_skip(group, blamed.step or 0)  # a crash may have left half of a file, on which its code now fails
         return abandon_repeat(group, now, verdict.evidence)
     group, stop_reason = charge(group, now, verdict)
     incident = new_incident(group, verdict, blamed.node_id if blamed else verdict.node, now)

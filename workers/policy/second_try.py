@@ -8,16 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
+from itertools import takewhile
 
 from keepstep.protocol.verification import SketchHeader
 from keepstep.reasons import EventReason
 from workers.contract.messages import Failure, FailureClass, RankReport
+from workers.policy.causes import Cause
 from workers.policy.group import Group
 from workers.policy.verification import is_worth_repeating
 
 PAUSE_SHARE = 0.02  # of the time that the job has trained since its last error
 LONGEST_PAUSE_S = 180.0
 MAX_CRASH_RERUN_STEPS = 2
+MAX_FAILED_RERUNS = 2  # that crash before they reach the step. The repetition itself may be the cause
+ERRORS = (Cause.EXCEPTION, Cause.EXIT_CODE)
+CRASHES = (*ERRORS, Cause.SIGNAL, Cause.HANG)  # a node or the script may cause these
 CRASH_CLASSES = (FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN)
 SKIPPED = (
     "The script failed after step {step}, and its restart may have skipped the code that failed, such as an evaluation or a save. "
@@ -32,6 +37,10 @@ def choose_pause(group: Group, blamed: RankReport, now: float) -> int:
     trained_s = max(now - (group.started_at or now), own_steps * (blamed.step_seconds or 0.0))  # steps also cover earlier attempts
     since_errors = [now - f.at for f in group.failures if f.kind == FailureClass.USER and (not step or f.step != step)]
     return int(min(LONGEST_PAUSE_S, PAUSE_SHARE * min([trained_s, *since_errors])))
+
+
+def is_crash(failure: Failure) -> bool:
+    return failure.kind in CRASH_CLASSES and failure.cause in CRASHES and not failure.is_excused
 
 
 def request_rerun(group: Group, crash: Failure, blamed: RankReport | None) -> Failure:
@@ -50,7 +59,9 @@ def _count_crashes(group: Group, step: int) -> int:
 
 def is_crash_untested(group: Group, step: int) -> bool:
     """Return whether the next start should run ``step`` again, to see if a crash returns."""
-    return _count_crashes(group, step) == 1 and not _has_abandoned_repeat(group, step)
+    later = takewhile(lambda f: f.rerun_step != step, reversed(group.failures))
+    keeps_failing = sum(map(is_crash, later)) >= MAX_FAILED_RERUNS
+    return _count_crashes(group, step) == 1 and not keeps_failing and not _has_abandoned_repeat(group, step)
 
 
 def _has_abandoned_repeat(group: Group, step: int) -> bool:

@@ -55,7 +55,7 @@ class Incident(_Blame):
     verification_detail: str
     """What was compared, which part differs first, or why the resume is unverified."""
     verification_steps: int
-    """Steps that were saved, and repeated only for the comparison."""
+    """Steps that were saved, and repeated on purpose: for the comparison, or to run failed code again."""
     warnings: list[Event]
     """The job's warnings that say that this resume may be wrong. `message` names them too."""
     restored_from: Source

@@ -49,6 +49,7 @@ FAILED_READ, FULL_DISK = "OSError(errno.EIO, 'Input/output error')", "OSError(er
         pytest.param("run.steps == 7 * (generation + 1)", "MemoryError", ("SUCCEEDED", 4, 30, False), "code 0", id="leak"),
         pytest.param(BROKEN_EVALUATION, SEGFAULT, ("SUCCEEDED", 3, 30, True), "code 0", id="segfault"),
         pytest.param("run.steps in (10, 20, 30) and run.steps > first + 1", SEGFAULT, ("SUCCEEDED", 3, 30, False), "code 0", id="bad node"),
+        pytest.param("(run.steps, first) in ((7, 0), (6, 6))", SEGFAULT, ("SUCCEEDED", 3, 30, True), "code 0", id="cannot repeat"),
         pytest.param("run.steps == 7", FULL_DISK, ("LOST", 2, 7, False), "Free some space", id="full disk"),
     ],
 )

@@ -163,3 +163,25 @@ def test_an_interrupted_rerun_warns_only_if_no_other_follows(signal: int, start:
     after = decide_group(before, ranks_seen(rank(0, **facts), rank(1, signal=signal, ended_at=NOW, **facts)), NOW).group
     assert after.stage is Stage.STOPPING
     assert count_warnings(train_past(after, 40, start)) == warnings
+
+
+@pytest.mark.parametrize(
+    ("verdict", "starts"),
+    [(HANG, [39, 40]), (SEGFAULT, [39, 40]), (replace(SEGFAULT, signal=9), [39, 39])],
+    ids=["hang", "segfault", "kills say nothing"],
+)
+def test_a_rerun_that_fails_twice_before_its_step_gives_way_to_the_newest_state(verdict: Verdict, starts: list[int]) -> None:
+    proven = (SketchHeader(39, 40, GENERATION, 2, 60.0, Verification.EXACT),)
+    seen = look(*(status(i, holdings=(held(i, 39), held(i, 40)), sketches=proven) for i in (0, 1)))
+    after = crash(group(Stage.LOCATING, restore=REPEAT, recovery=recovery(), generation=GENERATION - 1), SEGFAULT, 40)
+    for start in starts:
+        after = crash(after, verdict, 40, step=None, restored=39)
+        assert decide_group(replace(after, not_before=NOW), seen, NOW).group.restore.step == start
+
+
+def test_a_rerun_that_raises_in_the_code_that_crashed_warns() -> None:
+    before = crash(group(Stage.TRAINING, restore=REPEAT, training=False, recovery=recovery()), SEGFAULT, 40)
+    seen = ranks_seen(rank(0, restored=39), replace(RAISED, restored=39, error=error("FileExistsError", "half of an export")))
+    decision = decide_group(before, seen, NOW)
+    assert decision.reason == "RepeatAbandoned"
+    assert count_warnings(train_past(decision.group, 40, 40)) == 1
