@@ -38,6 +38,7 @@ NAMES = {"keepstep.cli.main up": "server", "ray.driver": "driver", "session_fold
 class Usage(NamedTuple):
     name: str
     rss_mb: float
+    private_mb: float  # without mapped files, whose pages the kernel may drop. That would hide a leak
     files: int
     threads: int
     cpu_s: float
@@ -99,7 +100,9 @@ MODES = {"kills": (kill_ranks, 400, 50), "checkpoints": (await_checkpoints, 20_0
 def read_usage(process: psutil.Process) -> Usage:
     command = " ".join(process.cmdline())
     name = next((name for part, name in NAMES.items() if part in command), process.name())
-    return Usage(name, process.memory_info().rss / 1e6, process.num_fds(), process.num_threads(), sum(process.cpu_times()[:2]))
+    memory = process.memory_info()
+    private = memory.rss - memory.shared
+    return Usage(name, memory.rss / 1e6, private / 1e6, process.num_fds(), process.num_threads(), sum(process.cpu_times()[:2]))
 
 
 def describe_size(paths: Iterable[Path]) -> str:
@@ -130,16 +133,20 @@ def take_sample(folder: Path, done: int) -> Sample:
     return Sample(done, least, {name: describe_size(paths) for name, paths in files.items()})
 
 
+def describe_change(old: float, new: float) -> str:
+    return f"{old:.1f} → {new:.1f} ({new / old - 1:+.0%})"
+
+
 def print_growth(start: Sample, early: Sample, late: Sample, end: Sample) -> None:
     """Leave out the processes that did not live through the whole run."""
-    print("| process | RSS, MB | open files | threads | CPU, ms |\n|---|---|---|---|---|")
+    print("| process | RSS, MB | private, MB | open files | threads | CPU, ms |\n|---|---|---|---|---|---|")
     for process in sorted(start.processes.keys() & end.processes.keys(), key=lambda process: end.processes[process].name):
         old, new = early.processes[process], end.processes[process]
         if new.rss_mb < SMALL_MB:
             continue
         first_ms = 1000 * (old.cpu_s - start.processes[process].cpu_s) / early.done
         last_ms = 1000 * (new.cpu_s - late.processes[process].cpu_s) / (end.done - late.done)
-        memory = f"{old.rss_mb:.0f} → {new.rss_mb:.0f} ({new.rss_mb / old.rss_mb - 1:+.0%})"
+        memory = f"{describe_change(old.rss_mb, new.rss_mb)} | {describe_change(old.private_mb, new.private_mb)}"
         print(f"| {new.name} | {memory} | {old.files} → {new.files} | {old.threads} → {new.threads} | {first_ms:.1f} → {last_ms:.1f} |")
     print(f"\nprocesses: {len(early.processes)} → {len(end.processes)}")
     for name, size in early.folders.items():
