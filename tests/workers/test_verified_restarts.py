@@ -177,7 +177,7 @@ def test_the_newest_state_survives_a_lost_node_during_the_repeat(play: Play, env
         assert await job.kill() == 2
         assert await job.replace(1) == 3
         await job.train(4)
-        assert job.outcomes() == [(3, 0, 0, "unverified")] * 2
+        assert job.outcomes() == [(2, 0, 1, "unverified"), (3, 0, 0, "unverified")]
         assert "had already tried" in job.events(EventReason.RESUME_UNVERIFIED)
 
     play(story, 2, env=env)
