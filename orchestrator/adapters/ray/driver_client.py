@@ -21,6 +21,8 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
 
+import psutil
+
 from orchestrator.errors import Unavailable
 from workers.system.private_files import private_file
 
@@ -34,6 +36,8 @@ MONITOR_LIMITS_S = {"reports": 8.0, "clear": 65.0, "check": 4 * 3600.0, "check_p
 SILENT_LIMIT_S = 1.0  # for frequent calls while the driver is silent
 STUCK_S = 60.0  # silence after which the driver is replaced; a slow driver at least reports that Ray does not respond
 SEND_S = 5  # a working driver accepts messages at once
+MAX_MEMORY = 512 << 20  # a driver grows by about 25 KB with each job
+MIN_LIFE_S = 86_400.0  # before it is replaced for its size, which a large cluster may really need
 
 
 @dataclass(frozen=True)
@@ -58,6 +62,7 @@ class Driver:
         self._numbers, self._send_lock = itertools.count(1), threading.Lock()
         self._received = 0  # messages
         self._closing = False
+        self._started_at = time.monotonic()
         self._silence = (-1, 0.0)  # messages received before it, monotonic start time; the next message ends the silence
         ours, theirs = socket.socketpair()
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_S, 0))
@@ -99,8 +104,18 @@ class Driver:
         """Why the driver must be replaced; None: it works."""
         if not self.alive:
             return "the driver process exited"
+        if self._has_outgrown() and not self._waiting:
+            return "the driver process had grown too large, so a new one replaces it"
         since = self._silent_since
         return "the driver process was stuck" if since is not None and time.monotonic() - since > STUCK_S else None
+
+    def _has_outgrown(self) -> bool:
+        if time.monotonic() - self._started_at < MIN_LIFE_S:
+            return False
+        try:
+            return psutil.Process(self._process.pid).memory_info().rss > MAX_MEMORY
+        except psutil.NoSuchProcess:
+            return False
 
     def call(self, name: str, *arguments: Any) -> Any:
         number, response, received = next(self._numbers), SimpleQueue[tuple[bool, Any]](), self._received

@@ -25,7 +25,7 @@ CHECK_INTERVAL_S = 1.0
 TRIM_INTERVAL_S = 60.0
 MAX_LOG_BYTES = 16 << 20  # above the size at which Ray rotates; it does not rotate the output of workers
 MAX_DEAD_FILES, MAX_DEAD_BYTES = 400, 64 << 20
-_WORKER_LOG = re.compile(r"(?:worker-|python-core-|event_CORE_WORKER).*[-_](\d+)(?:\.\d+)?\.(?:log|out|err)(?:\.\d+)?")
+_WORKER_LOG = re.compile(r"(?:worker-|python-core-|event_).*[-_](\d+)(?:\.\d+)?\.(?:log|out|err)(?:\.\d+)?")
 
 
 def logs_to_remove(sizes: Mapping[Path, int], living: Collection[int]) -> list[Path]:

@@ -71,6 +71,17 @@ def test_a_stuck_driver_is_replaced(cluster: RayCluster, keys: int) -> None:
     assert cluster.problem is None
 
 
+@pytest.mark.parametrize("limits", [["MAX_MEMORY"], ["MIN_LIFE_S"], ["MAX_MEMORY", "MIN_LIFE_S"]])
+def test_a_driver_must_go_if_it_is_both_large_and_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limits: list[str]) -> None:
+    monkeypatch.setattr(driver_client, "PROGRAM", ["-c", PROGRAM])
+    for name in limits:
+        monkeypatch.setattr(driver_client, name, 0)
+    driver = driver_client.Driver(driver_client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
+    problem = driver.problem
+    driver.end()
+    assert (problem is not None) == (len(limits) == 2)
+
+
 DEAF_TO_OTHERS = """
 import sys
 from multiprocessing.connection import Connection

@@ -22,6 +22,8 @@ from orchestrator.adapters.ray.session_folder import MAX_DEAD_BYTES, MAX_DEAD_FI
         ("python-core-worker-ab12_8.log", True),
         ("python-core-driver-01ff_8.1.log", True),
         ("event_CORE_WORKER_8.log", True),
+        ("event_EXPORT_TASK_8.log", True),
+        ("event_EXPORT_ACTOR.log", False),
         ("worker-ab12-01000000-7.out", False),
         ("python-core-worker-ab12_7.1.log", False),
         ("raylet.1.out", False),
