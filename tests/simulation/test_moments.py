@@ -74,7 +74,10 @@ class Scene:
 
 def _fails(how: str) -> Callable[[Scene, SimGroup], None]:
     def happen(scene: Scene, group: SimGroup) -> None:
-        scene.bug |= how == "bug" and any(rank.ended_at is None for rank in group.ranks) and group.group.stage != Stage.STOPPING
+        restore = group.group.restore
+        is_repeat = restore is not None and restore.newest_step is not None and not group.group.training  # its errors cost no budget
+        is_running = any(rank.ended_at is None for rank in group.ranks) and group.group.stage != Stage.STOPPING
+        scene.bug |= how == "bug" and is_running and not is_repeat
         group.rank_fails(how, scene.now)
 
     return happen
@@ -205,9 +208,10 @@ def test_every_state_has_its_moment() -> None:
     assert {moment.stage for moment in MOMENTS.values()} == set(Stage)
 
 
+REGRESSIONS = {("finishing", "node")}
 # CI takes every twelfth pair, which covers each moment and each fault.
 PAIRS = [
-    (moment, fault) if (m + f) % 12 == 0 else pytest.param(moment, fault, marks=pytest.mark.exhaustive)
+    (moment, fault) if (m + f) % 12 == 0 or (moment, fault) in REGRESSIONS else pytest.param(moment, fault, marks=pytest.mark.exhaustive)
     for m, moment in enumerate(MOMENTS)
     for f, fault in enumerate(FAULTS)
 ]

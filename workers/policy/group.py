@@ -402,6 +402,8 @@ class Group:
     def shown(self) -> tuple[GroupPhase, str]:
         """(phase, message) for users."""
         first = self.first and self.recovery is None
+        if self.stage is Stage.FINISHING and self.roster.lost:
+            return GroupPhase.RECOVERING, "saving the final state after the loss of a node; all ranks exited with code 0"
         if self.storage_wait is not None:
             phase = GroupPhase.RUNNING if self.stage is Stage.TRAINING else SHOWN[self.stage][1]
             return phase, f"waiting for storage: {self.storage_wait.problem}. The job keeps its state, and continues when the storage works"
