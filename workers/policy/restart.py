@@ -51,7 +51,7 @@ from workers.policy.group import (
 from workers.policy.hang_check import check_hang
 from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
 from workers.policy.incidents import now_training, remember_last_step, with_witnesses
-from workers.policy.lineup import keep_roster
+from workers.policy.lineup import best_lineup, keep_roster
 from workers.policy.lost_nodes import breaks
 from workers.policy.outputs import await_outputs
 from workers.policy.own_checkpoints import blame_checkpoint
@@ -124,6 +124,8 @@ def _end_must_wait(group: Group, seen: Observation, now: float) -> bool:
     is_cancel = seen.end is not None and not seen.end.will_resume
     if is_cancel and group.storage_wait is not None and now - group.storage_wait.since > SHORT_OUTAGE_S:
         return False
+    if is_cancel and group.roster.lost and not group.roster.spares and best_lineup(group, now) is None:
+        return False  # a cancelled job gets no more nodes
     changing = group.fetching or group.roster.untried or bool(group.roster.lost and group.roster.spares)
     return seen.end is not None and seen.end.save and changing and now - seen.end.at < SETTLE_S
 

@@ -217,6 +217,13 @@ def test_a_suspension_waits_until_the_new_lineup_has_the_state(save: bool, stage
     assert decide_group(before, look(status(0), status(1), end=EndRequest(NOW, 30, save)), NOW).group.stage is stage
 
 
+@pytest.mark.parametrize("will_resume", [True, False])
+def test_a_cancel_does_not_wait_for_a_replacement(will_resume: bool) -> None:
+    before = trained(Stage.REPLACING, (), {"last_trained_size": 2})
+    seen = look(status(0), GONE, end=EndRequest(NOW, 30, True, will_resume))
+    assert (decide_group(before, seen, NOW).group.end is None) == will_resume
+
+
 def test_a_suspension_that_cannot_wait_any_longer_says_what_it_lost() -> None:
     before = trained(Stage.LOCATING, (), {"last_trained_size": 2})
     assert "changing its nodes" in decide_group(before, look(status(0), status(1), end=EndRequest(NOW - 301, 30, True)), NOW).group.unsaved
