@@ -18,7 +18,7 @@ pytestmark = pytest.mark.cluster
 
 def memory(job: Job, node: int) -> Path:
     """Where that node of the job's first attempt has its snapshots."""
-    (folder,) = SHARED.glob(f"*/{job.id}.1.{node}@*")
+    (folder,) = {slot.parent for slot in SHARED.glob(f"*/{job.id}.1.{node}@*/snap-*")}  # root may have an empty one
     return folder
 
 
