@@ -89,7 +89,9 @@ def test_a_hang_and_nan_on_one_rank(server: Server, library: str) -> None:
 
     job.assert_nan_rolls_back_once()
     assert any("on rank 1 became NaN" in event["message"] for event in job.items("events"))  # rank 0 follows a step later
-    assert server.get(f"/jobs/{job.id}/metrics", names="loss")["items"][0]["points"][-1][2] is None
+    step, _, loss, *_ = server.get(f"/jobs/{job.id}/metrics", names="loss")["items"][0]["points"][-1]
+    first_nan = job.items("incidents")[-2]["resumed_step"] + 1  # its NaN weights may stop the job at once
+    assert loss is None or step == first_nan
 
 
 @pytest.mark.exhaustive
