@@ -41,6 +41,7 @@ from workers.system.private_files import private_file
 log = logging.getLogger(__name__)
 SWITCH_S = 0.001
 YOUNG_OBJECTS = 20_000
+COLLECT_S = 120  # between full garbage collections
 DRAIN_S = 2  # to finish responses at shutdown; then followed logs are cut off
 LOG_BYTES = 10 * 1024**2
 
@@ -97,9 +98,15 @@ def serve(settings: Settings, role: Role, ready: Callable[[str], None], nodes: i
             ready(address)
 
         app = create_app(control, token, jobs=role is not Role.RECONCILER, provider=Provider(settings) if settings.oidc_issuer else None)
-        servers.append(Server(connections.config(app, timeout_graceful_shutdown=DRAIN_S, **tls), announce))
+        config = connections.config(app, timeout_graceful_shutdown=DRAIN_S, callback_notify=_collect, timeout_notify=COLLECT_S, **tls)
+        servers.append(Server(config, announce))
         stay_responsive()
         asyncio.run(servers[0].serve(sockets=[listener]))
+
+
+async def _collect() -> None:
+    """Free garbage. A quiet server may hold tens of MB before it reaches ``YOUNG_OBJECTS``."""
+    gc.collect()
 
 
 def stay_responsive() -> None:
