@@ -33,8 +33,9 @@ def feed_page(request: Request, here: ServerContext, show: Show = "notable", cur
 
 
 def _build_overview(here: UseCases, since: float) -> list[FeedItem]:
-    healthy = [view.record.name for view in here.nodes.stored() if view.advice.status is NodeStatus.HEALTHY]
-    items = here.queries.feed.list_trouble(since, healthy)
+    nodes = {view.record.name: view.advice for view in here.nodes.stored()}
+    in_service = [name for name, advice in nodes.items() if advice.status in (NodeStatus.HEALTHY, NodeStatus.WARNING)]
+    items = here.queries.feed.list_trouble(since, in_service) + feed.sum_up_warnings(nodes)
     jobs = here.queries.jobs_by_id({item.job_id for item in items if item.job_id and item.reason in feed.DECIDED_BY_JOB})
     warnings = here.queries.warnings(jobs)
 

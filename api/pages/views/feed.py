@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from api.pages.formats import local
@@ -10,7 +10,8 @@ from keepstep.reasons import EventReason, Reason
 from orchestrator.core.feed import NOTABLE, FeedItem, Tone, Topic, reasons
 from orchestrator.core.job_warnings import CURED_BY, is_cured
 from orchestrator.core.model import Event, Job
-from orchestrator.core.nodes.records import KEEPSTEP
+from orchestrator.core.nodes.advice import Advice, NodeStatus
+from orchestrator.core.nodes.records import KEEPSTEP, NodeReason
 from orchestrator.core.states import JobState
 
 FILTERS = {
@@ -28,7 +29,7 @@ DECIDED_BY_JOB = (*CURED_BY, Reason.NON_FINITE, Reason.UNREACHABLE)  # the reaso
 OUTCOMES: dict[str, str] = {
     **dict.fromkeys((*CURED_BY, Reason.NON_FINITE), "The job rolled back, and got past it."),
     **dict.fromkeys(reasons(Topic.FAILURES), "The job recovered."),
-    **dict.fromkeys(reasons(Topic.NODES), "Healthy again."),
+    **dict.fromkeys(reasons(Topic.NODES), "In service now."),
     EventReason.CHECKPOINT_FAILED: "A later checkpoint was saved.",
     EventReason.SAVING_OVERDUE: "Saving resumed.",
 }
@@ -57,6 +58,15 @@ def row(item: FeedItem, now: float) -> Row:
     if item.is_over:
         shape = SHAPES[Tone.GOOD]
     return Row(item, day, f"{time:%b} {time.day}", f"{time:%H:%M:%S}", shape, title, "" if item.actor == KEEPSTEP else item.actor)
+
+
+def sum_up_warnings(nodes: Mapping[str, Advice]) -> list[FeedItem]:
+    """Return one item for all nodes that work despite a warning, if any. Their newest event may be about something else."""
+    warned = [name for name, advice in nodes.items() if advice.status is NodeStatus.WARNING]
+    if not warned:
+        return []
+    name = max(warned, key=lambda each: nodes[each].since)
+    return [FeedItem(0, nodes[name].since, NodeReason.CONDITION_BEGAN, nodes[name].why or "", name, other_nodes=len(warned) - 1)]
 
 
 def has_overcome(job: Job, item: FeedItem, warnings: Sequence[Event]) -> bool:

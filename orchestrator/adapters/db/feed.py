@@ -44,8 +44,8 @@ class SqlFeed:
         items.sort(key=_key, reverse=True)
         return items[:limit], cursors.encode("events of the feed", _key(items[limit - 1])) if len(items) > limit else None
 
-    def list_trouble(self, since: float, healthy_nodes: Collection[str]) -> list[FeedItem]:
-        """Return what ``rank_overview`` needs, after the Unix time ``since``. The trouble of ``healthy_nodes`` is over."""
+    def list_trouble(self, since: float, nodes_in_service: Collection[str]) -> list[FeedItem]:
+        """Return what ``rank_overview`` needs, after the Unix time ``since``. The trouble of ``nodes_in_service`` is over."""
         other = EVENTS.alias()
         troubled_jobs = select(other.c.job_id).where(other.c.reason.in_([*map(str, ENDED_BY)]), other.c.at > since)
         ends_trouble = EVENTS.c.reason.in_([*map(str, ENDED_BY.values())]) & EVENTS.c.job_id.in_(troubled_jobs)
@@ -54,10 +54,10 @@ class SqlFeed:
         of_jobs = _grouped(EVENTS, wanted, lost_attempt, EVENTS.c.job_id)
         of_jobs = of_jobs.add_columns(JOBS.c.name, JOBS.c.state).join(JOBS, JOBS.c.id == EVENTS.c.job_id)
         of_nodes = NODE_EVENTS.c.reason.in_(_NODE_TROUBLE), NODE_EVENTS.c.at > since
-        is_healthy = func.coalesce(NODE_EVENTS.c.node, "").in_(healthy_nodes)
+        is_in_service = func.coalesce(NODE_EVENTS.c.node, "").in_(nodes_in_service)
         with reading(self._engine) as connection:
             items = [_of_job(e, e.subjects or e.repeats) for e in connection.execute(of_jobs)]
-            for is_over, nodes in ((True, is_healthy), (False, ~is_healthy)):
+            for is_over, nodes in ((True, is_in_service), (False, ~is_in_service)):
                 found = connection.execute(_grouped(NODE_EVENTS, (*of_nodes, nodes), NODE_EVENTS.c.node))
                 items += [replace(_of_node(e, e.repeats), is_over=is_over, other_nodes=max(0, e.subjects - 1)) for e in found]
         return items

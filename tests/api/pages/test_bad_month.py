@@ -20,6 +20,7 @@ from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.orchestrator import make
 from tests.orchestrator.store.values import incident
+from workers.contract.health import Condition, ConditionStatus, HealthAction, Severity
 from workers.contract.messages import FailureClass, FollowUp
 from workers.contract.protection import Rollback
 
@@ -53,11 +54,14 @@ def test_a_bad_month_reads_in_a_minute(server: Running) -> None:
     returned = [NodeChange(NodeRecord(name, make.node(name), at), at) for name in ("n0", "n396")]
     for change in returned:
         change.set(ids=(change.record.seen.id,))
+    suspect = Condition("Suspect", "", ConditionStatus.TRUE, "FailedJobs", "Jobs fail on it", at, Severity.WARNING, HealthAction.WARN, "")
+    returned[0].set(found=(suspect,))
     control.store.nodes.save(NodePlan(returned, events=losses), fence)
 
     html = server.http.get("/feed").text
     urgent, over = map(list_overview, html.split("you need not act"))
-    assert urgent == ["Diverged", "Warning", "Slowdown 30 times", "Node lost 98 times"]
+    assert urgent == ["Diverged", "Warning", "Slowdown 30 times", "Node lost 98 times", "Node problem"]
+    assert "Jobs fail on it" in html
     assert over == [
         "Replicas differ",
         "Saving overdue",
