@@ -142,4 +142,5 @@ async def coordinated(spec: GroupSpec, patch: pytest.MonkeyPatch, script: str = 
         yield group
     finally:
         group.kill()
+        group.coordinator.agents.closed = True  # ``wait_for`` may swallow a cancel. That watcher would find the next group's agents
         await group.lose_agents()
