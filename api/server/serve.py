@@ -98,13 +98,14 @@ def serve(settings: Settings, role: Role, ready: Callable[[str], None], nodes: i
             ready(address)
 
         app = create_app(control, token, jobs=role is not Role.RECONCILER, provider=Provider(settings) if settings.oidc_issuer else None)
-        config = connections.config(app, timeout_graceful_shutdown=DRAIN_S, callback_notify=_collect, timeout_notify=COLLECT_S, **tls)
+        timer = {"callback_notify": _collect_garbage, "timeout_notify": COLLECT_S}
+        config = connections.config(app, timeout_graceful_shutdown=DRAIN_S, **timer, **tls)
         servers.append(Server(config, announce))
         stay_responsive()
         asyncio.run(servers[0].serve(sockets=[listener]))
 
 
-async def _collect() -> None:
+async def _collect_garbage() -> None:
     """Free garbage. A quiet server may hold tens of MB before it reaches ``YOUNG_OBJECTS``."""
     gc.collect()
 

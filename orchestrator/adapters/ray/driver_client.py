@@ -36,7 +36,7 @@ MONITOR_LIMITS_S = {"reports": 8.0, "clear": 65.0, "check": 4 * 3600.0, "check_p
 SILENT_LIMIT_S = 1.0  # for frequent calls while the driver is silent
 STUCK_S = 60.0  # silence after which the driver is replaced; a slow driver at least reports that Ray does not respond
 SEND_S = 5  # a working driver accepts messages at once
-MAX_MEMORY = 512 << 20  # a driver grows by about 25 KB with each job
+MAX_RSS_BYTES = 512 << 20  # a driver grows by about 25 KB with each job
 MIN_LIFE_S = 86_400.0  # before it is replaced for its size, which a large cluster may really need
 
 
@@ -104,16 +104,16 @@ class Driver:
         """Why the driver must be replaced; None: it works."""
         if not self.alive:
             return "the driver process exited"
-        if self._has_outgrown() and not self._waiting:
+        if self._is_too_large() and not self._waiting:
             return "the driver process had grown too large, so a new one replaces it"
         since = self._silent_since
         return "the driver process was stuck" if since is not None and time.monotonic() - since > STUCK_S else None
 
-    def _has_outgrown(self) -> bool:
+    def _is_too_large(self) -> bool:
         if time.monotonic() - self._started_at < MIN_LIFE_S:
             return False
         try:
-            return psutil.Process(self._process.pid).memory_info().rss > MAX_MEMORY
+            return psutil.Process(self._process.pid).memory_info().rss > MAX_RSS_BYTES
         except psutil.NoSuchProcess:
             return False
 

@@ -71,7 +71,7 @@ def test_a_stuck_driver_is_replaced(cluster: RayCluster, keys: int) -> None:
     assert cluster.problem is None
 
 
-@pytest.mark.parametrize("limits", [["MAX_MEMORY"], ["MIN_LIFE_S"], ["MAX_MEMORY", "MIN_LIFE_S"]])
+@pytest.mark.parametrize("limits", [["MAX_RSS_BYTES"], ["MIN_LIFE_S"], ["MAX_RSS_BYTES", "MIN_LIFE_S"]])
 def test_a_driver_must_go_if_it_is_both_large_and_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limits: list[str]) -> None:
     monkeypatch.setattr(driver_client, "PROGRAM", ["-c", PROGRAM])
     for name in limits:

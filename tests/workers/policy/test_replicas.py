@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.replicas import Occasion, ReplicaDigest
+from keepstep.protocol.report import Source
 from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.make import GENERATION, MEMORY_40, NOW, committed, ended, group, held, look, rank, said, spec, status, with_memory
 from tests.workers.make import found as stored
@@ -16,7 +17,7 @@ from workers.policy.checkpoint_actions import DifferenceNamed, NameDifference, S
 from workers.policy.group import Decision, Observation, Stage
 from workers.policy.locating import without_storage
 from workers.policy.replica_state import Difference, Remedy, ReplicaState
-from workers.policy.replicas import judge_digests, name_arrays
+from workers.policy.replicas import judge_digests, name_arrays, note_uncompared
 from workers.policy.restart import decide_group
 
 BACK, SEPARATE = Remedy.ROLL_BACK, Remedy.SEPARATE
@@ -130,6 +131,21 @@ def test_samples_are_compared_before_a_final_checkpoint(values: str, saves: bool
 def test_a_checkpoint_says_that_it_was_not_compared(values: str, field: str, says: bool) -> None:
     seen = replace(stopped(values, field), results=(Saved(committed(40)),))
     assert ("not compared" in decide_group(group(Stage.FINISHING), seen, NOW).group.events[0].message) is says
+
+
+@pytest.mark.parametrize(
+    ("source", "field", "noted", "after"),
+    [
+        pytest.param(Source.PEER, "replica_samples", None, 20, id="only samples of another node"),
+        pytest.param(Source.PEER, "replicas", None, None, id="compared in full"),
+        pytest.param(Source.MEMORY, "replica_samples", None, None, id="each rank gets its own replica"),
+        pytest.param(Source.MEMORY, "replica_samples", 20, 20, id="a failed start had fetched it"),
+        pytest.param(Source.STORAGE, "replica_samples", 20, None, id="a checkpoint"),
+    ],
+)
+def test_which_restarts_could_hide_a_flipped_bit(source: Source, field: str, noted: int | None, after: int | None) -> None:
+    before = group(Stage.LOCATING, training=False, checkpoints=(committed(20),), replicas=ReplicaState(uncompared_after=noted))
+    assert note_uncompared(before, stopped("aa", field), replace(MEMORY_40, source=source)).replicas.uncompared_after == after
 
 
 @pytest.mark.parametrize(
