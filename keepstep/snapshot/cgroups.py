@@ -1,24 +1,49 @@
-"""Reads memory limits and counters of a process's cgroups, v1 and v2. Values that cannot be read count as missing; nothing raises."""
+"""Reads limits and counters of a process's cgroups, v1 and v2. Values that cannot be read count as missing; nothing raises."""
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 ROOT = Path("/sys/fs/cgroup")
 
 
 def memory_groups(pid: int) -> list[Path]:
+    return groups(pid, "memory")
+
+
+def groups(pid: int, controller: str) -> list[Path]:
     """Return the cgroup folders of a process, innermost first. Inside a container, host paths are hidden and its own group is the root."""
     found: list[Path] = []
     with contextlib.suppress(OSError):
         for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
-            root = ROOT / "memory" if "memory" in controllers.split(",") else ROOT if controllers == "" else None
+            root = ROOT / controller if controller in controllers.split(",") else ROOT if controllers == "" else None
             if root is not None:
                 own = root / path.strip("/")
                 found += [folder for folder in (own, *own.parents) if folder.is_relative_to(root)]
     return found
+
+
+def memory_limits(folders: Iterable[Path]) -> Iterator[int]:
+    """Yield the limits of these cgroups, in bytes."""
+    for folder in folders:
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
+            with contextlib.suppress(OSError, ValueError):  # "max" means no limit
+                yield int((folder / name).read_text())
+        if inherited := counter(folder / "memory.stat", "hierarchical_memory_limit"):  # in v1, also of hidden ancestors
+            yield inherited
+
+
+def cpu_limits(folders: Iterable[Path]) -> Iterator[float]:
+    """Yield the quotas of these cgroups, in cores."""
+    for folder in folders:
+        for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
+            with contextlib.suppress(OSError, ValueError):  # "max" and -1 mean no limit
+                quota, period = (int(word) for name in names for word in (folder / name).read_text().split())
+                if quota > 0:
+                    yield quota / period
 
 
 def memory_folder(pid: int) -> Path | None:

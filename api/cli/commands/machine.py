@@ -23,9 +23,12 @@ HeadAddress = Annotated[
     str | None, typer.Option("--address", help="This machine's address for the others. Default: that of the card with the default route.")
 ]
 Address = Annotated[str | None, typer.Option("--address", help="This machine's address. Default: that of the card that reaches the head.")]
-Cpus = Annotated[int | None, typer.Option(min=0, max=10_000, help="CPU cores for jobs. Default: all.")]
+Name = Annotated[str | None, typer.Option("--name", help="The node's name, which keeps its cordon and history. Default: the host name.")]
+Cpus = Annotated[int | None, typer.Option(min=0, max=10_000, help="CPU cores for jobs. Default: all that this process may use.")]
 Gpus = Annotated[int | None, typer.Option(min=0, max=1000, help="GPUs for jobs. Default: all.")]
-Memory = Annotated[float | None, typer.Option("--memory-gb", min=0.1, max=1e6, help="GiB of memory for jobs. Default: 80 %.")]
+Memory = Annotated[
+    float | None, typer.Option("--memory-gb", min=0.1, max=1e6, help="GiB of memory for jobs. Default: 80 % of the usable memory.")
+]
 TempDir = Annotated[
     Path | None,
     typer.Option("--temp-dir", help="Folder for Ray's files of this node. Keep the path short. Default: a new one in /tmp."),
@@ -37,6 +40,7 @@ Labels = Annotated[
 
 
 def head(
+    name: Name = None,
     address: HeadAddress = None,
     port: Annotated[int, typer.Option(min=1024, max=65535, help="TCP port for the other machines.")] = RAY_PORT,
     cpus: Annotated[int, typer.Option(min=0, max=10_000, help="CPU cores for jobs.")] = 0,
@@ -52,11 +56,12 @@ def head(
     """
     from orchestrator.adapters.ray.network_node import Machine
 
-    _run(Machine(address, cpus, gpus, memory_gb, temp_dir), as_json, port=port)
+    _run(Machine(address, cpus, gpus, memory_gb, temp_dir, name=name), as_json, port=port)
 
 
 def worker(
     cluster: Annotated[str | None, typer.Argument(metavar="HOST:PORT", help="The cluster's head. Default: KEEPSTEP_RAY_ADDRESS.")] = None,
+    name: Name = None,
     address: Address = None,
     cpus: Cpus = None,
     gpus: Gpus = None,
@@ -78,7 +83,7 @@ def worker(
     pairs = [text.partition("=") for text in label or ()]
     if bad := ["".join(pair) for pair in pairs if not (pair[0] and pair[1])]:
         raise SettingsError(f"--label: {bad[0]!r} must have the form NAME=VALUE")
-    _run(Machine(address, cpus, gpus, memory_gb, temp_dir, {name: value for name, _, value in pairs}), as_json, cluster)
+    _run(Machine(address, cpus, gpus, memory_gb, temp_dir, {key: value for key, _, value in pairs}, name), as_json, cluster)
 
 
 def record(

@@ -27,6 +27,7 @@ from pathlib import Path
 import psutil
 
 from keepstep.client.errors import SettingsError
+from orchestrator.adapters.ray.capacity import usable_cpus, usable_memory
 from orchestrator.adapters.ray.session import START_S, ray_environment
 from orchestrator.busy import busy
 from orchestrator.errors import Unavailable
@@ -340,10 +341,10 @@ def _begin(state_dir: Path, cluster: Cluster, numbers: Iterable[int]) -> subproc
         "temp_dir": f"{cluster.temp_dir}/ray",  # Ray makes this folder writable for all users, but they cannot enter its parent
         "address": cluster.address,
         "nodes": list(numbers),
-        "cpus": cluster.cpus_per_node or max(2, os.cpu_count() or 1),
+        "cpus": cluster.cpus_per_node or max(2, usable_cpus()),
         "gpus": cluster.gpus_per_node,
         "labels": cluster.labels,
-        "memory": int(psutil.virtual_memory().total * 0.8 / max(1, cluster.nodes)),
+        "memory": int(usable_memory() * 0.8 / max(1, cluster.nodes)),
         "object_store": max(_OBJECT_STORE_MIN_BYTES, _OBJECT_STORE_BYTES // (cluster.nodes + 1)),
     }
     with open(state_dir / "cluster.log", "a", opener=private_file) as log:

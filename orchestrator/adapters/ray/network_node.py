@@ -15,9 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import psutil
-
-from orchestrator.adapters.ray import node_processes, tls
+from orchestrator.adapters.ray import capacity, node_processes, tls
 from orchestrator.adapters.ray.existing import check_reachable
 from orchestrator.adapters.ray.session import ray_environment
 from orchestrator.adapters.ray.session_folder import SessionFolder
@@ -31,8 +29,9 @@ SESSIONS = "session_2*"  # Ray's folders, one for each start
 
 @dataclass(frozen=True)
 class Machine:
-    """What this machine offers, and how others reach it. None: what Ray finds, and for ``memory_gb`` 80 % of the memory.
+    """What this machine offers, and how others reach it. None: all that this process may use, but only 80 % of that memory.
 
+    ``name``: of its node; None: the host's name. Raises SettingsError if it is invalid.
     ``temp_dir``: folder for Ray's files; None: a new one, removed at the end."""
 
     address: str | None = None
@@ -41,6 +40,11 @@ class Machine:
     memory_gb: float | None = None
     temp_dir: Path | None = None
     labels: Mapping[str, str] = field(default_factory=dict)
+    name: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.name is not None:
+            capacity.check_name(self.name)
 
 
 def run(machine: Machine, stop: threading.Event, ready: Callable[[str], None], head: str | None = None, port: int = 0) -> None:
@@ -73,14 +77,14 @@ def _start(machine: Machine, temp_dir: str, head: str | None, port: int) -> Any:
 
     node_processes.prepare_raylets()
     address = machine.address or services.get_node_ip_address(head)
-    memory = psutil.virtual_memory().total * 0.8 if machine.memory_gb is None else machine.memory_gb * 2**30
+    memory = capacity.usable_memory() * 0.8 if machine.memory_gb is None else machine.memory_gb * 2**30
     place = {"gcs_server_port": port} if head is None else {"gcs_address": head}
     try:
         return node_processes.start(
             outlives_us=False,
             node_ip_address=address,
-            node_name=address,
-            num_cpus=machine.cpus,
+            node_name=machine.name or capacity.machine_name(),
+            num_cpus=capacity.usable_cpus() if machine.cpus is None else machine.cpus,
             num_gpus=machine.gpus,
             memory=int(memory),
             object_store_memory=OBJECT_STORE_BYTES,
