@@ -14,7 +14,6 @@ import socket
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -37,50 +36,20 @@ from orchestrator.errors import Locked, Unavailable
 from orchestrator.settings import Settings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
 from workers.checkpoint.storage import local_path, open_folder
+from workers.health.admission import GIB, MAX_CLOCK_SKEW_S, Finding, Problem, check_shared_memory, run_check
 from workers.system import memory_limits
-from workers.system.private_files import OTHERS, is_open, ownership_problem, unsafe_above
-from workers.system.processes import SHM, TMP
+from workers.system.private_files import OTHERS, is_open, unsafe_above
 from workers.system.unix_users import TURN_ON_TLS
 
-GIB = 1024**3
-MIN_SHM = 1 * GIB
 MIN_DISK = 5 * GIB
 MIN_OPEN_FILES = 4096
 CONNECT_S = 3.0
-MAX_CLOCK_SKEW_S = 2.0
 PACKAGES = [row.extra for row in BASES.values() if row.extra]
-
-
-@dataclass(frozen=True)
-class Finding:
-    """The result of one check. ``remedy`` is set if ``ok`` is False."""
-
-    name: str
-    ok: bool
-    detail: str
-    remedy: str | None = None
-
-
-class Problem(Exception):
-    """A problem that a check found, with its remedy."""
-
-    def __init__(self, detail: str, remedy: str) -> None:
-        super().__init__(detail)
-        self.remedy = remedy
 
 
 def examine(settings: Settings) -> list[Finding]:
     """Run all checks, in the order of ``CHECKS``."""
-    return [_run(name, check, settings) for name, check in CHECKS.items()]
-
-
-def _run(name: str, check: Callable[[Settings], str], settings: Settings) -> Finding:
-    try:
-        return Finding(name, True, check(settings))
-    except Problem as problem:
-        return Finding(name, False, str(problem), problem.remedy)
-    except Exception as error:  # whatever a file system, a driver or a cluster raises
-        return Finding(name, False, f"the check failed: {type(error).__name__}: {error}", "see server.log for details")
+    return [run_check(name, check, settings) for name, check in CHECKS.items()]
 
 
 def _versions(_: Settings) -> str:
@@ -207,19 +176,6 @@ def _storage(settings: Settings) -> str:
     return f"{settings.storage} writes and reads back 4 KiB in {took:.0f} ms, {free / GIB:.0f} GiB free"
 
 
-def _shared_memory(_: Settings) -> str:
-    for folder in (SHM, TMP):
-        if (problem := ownership_problem(folder)) is not None:
-            raise Problem(*problem)
-    room = shutil.disk_usage("/dev/shm")
-    text = f"/dev/shm has {room.free / GIB:.1f} of {room.total / GIB:.1f} GiB free"
-    if room.total < MIN_SHM:
-        raise Problem(text, "snapshots need 3 to 5 times a node's training state: start the container with a larger --shm-size")
-    if room.free < room.total / 10:
-        raise Problem(text, "find what fills it with `du -sh /dev/shm/*`; keep ks-* and keepstep-*, which belong to running jobs")
-    return text
-
-
 def _isolation(settings: Settings) -> str:
     if not maintenance.database_exists(settings):
         return "unknown: this state folder has no server's database. Run this on the server"
@@ -294,7 +250,7 @@ CHECKS: dict[str, Callable[[Settings], str]] = {
     "secrets": _secrets,
     "cluster": _cluster,
     "storage": _storage,
-    "shared memory": _shared_memory,
+    "shared memory": lambda _: check_shared_memory(),
     "isolation": _isolation,
     "server": _server,
     "port": _port,

@@ -20,6 +20,7 @@ from orchestrator.adapters.ray.session import answer
 from orchestrator.errors import Unavailable
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
 from workers.health import pairing
+from workers.health.admission import proven_offset
 from workers.health.check_runner import agreed, combined, longest_s
 from workers.health.memory import load
 from workers.health.monitor import Answer, NodeMonitor, conditions_in
@@ -68,11 +69,6 @@ class Watched:
     number: int = -1  # of the newest answer
     report: HealthReport | None = None
     clock_offset_s: float | None = None
-
-
-def proven_offset(sent_at: float, node_time: float, received_at: float) -> float:
-    """Return by how many seconds a node's clock is ahead at least; negative: behind. A slow answer never makes it larger."""
-    return node_time - min(max(node_time, sent_at), received_at)
 
 
 def common_offset(offsets: list[float]) -> float:

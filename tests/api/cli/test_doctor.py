@@ -124,7 +124,7 @@ def test_a_storage_that_is_a_file(settings: Settings, tmp_path: Path) -> None:
 
 
 def test_little_shared_memory(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "MIN_SHM", 1 << 60)
+    monkeypatch.setattr("workers.health.admission.MIN_SHM", 1 << 60)
     found = next(f for f in doctor.examine(settings) if f.name == "shared memory")
     assert found.remedy is not None
     assert "--shm-size" in found.remedy

@@ -1,0 +1,102 @@
+"""Proves that a node and the server use the same storage. One side writes a file with a new name, and the other answers with a second one.
+
+- A copy of the storage lacks the first file, and a read-only mount refuses the second.
+- Neither side looks for a name before it exists, so NFS cannot have cached that it is missing.
+- The side that begins removes both files. No folder is created, because that would hide a missing mount.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeVar
+
+from workers.checkpoint.storage import local_path, open_folder
+from workers.health.admission import Problem
+from workers.system.background import Calls
+
+ANSWER_S = 20.0  # for each use of the storage
+NONCE_PATTERN = "^[0-9a-f]{32}$"
+OTHER_FILES = "node and server see different files there"
+T = TypeVar("T")
+_calls = Calls(128)
+
+
+class StorageUnusable(Exception):
+    """This side cannot use the storage. The message says why, as a part of a sentence."""
+
+
+def challenge(url: str, ask: Callable[[str], str | None]) -> str | None:
+    """Return why the other side does not share the storage; None: it does. ``ask`` takes a nonce, and returns that side's ``respond``.
+
+    Raises StorageUnusable, and what ``ask`` raises."""
+    nonce = secrets.token_hex(16)
+    question, reply = _names(nonce)
+    _use(_write, url, question)
+    try:
+        return ask(nonce) or (None if _use(_exists, url, reply) else OTHER_FILES)
+    finally:
+        with suppress(StorageUnusable):
+            _use(_remove, url, question)
+            _use(_remove, url, reply)
+
+
+def respond(url: str, nonce: str) -> str | None:
+    """Answer the other side's ``challenge``. Return why that is not possible; None: done. Raises ValueError for a malformed nonce."""
+    question, reply = _names(nonce)
+    try:
+        if not _use(_exists, url, question):
+            return OTHER_FILES
+        _use(_write, url, reply)
+    except StorageUnusable as error:
+        return str(error)
+    return None
+
+
+def check_storage(url: str, ask_server: Callable[[str], str | None]) -> str:
+    """Check on a node that it shares the server's storage. ``ask_server``: see ``challenge``. Raises Problem."""
+    try:
+        why = challenge(url, ask_server)
+    except StorageUnusable as error:
+        raise not_shared(url, str(error)) from None
+    if why == OTHER_FILES:
+        raise not_shared(url, why)
+    if why:
+        raise Problem(f"the server cannot use its storage {url} ({why})", "run `keepstep doctor` on the server")
+    return f"{url} is shared with the server"
+
+
+def not_shared(url: str, why: str) -> Problem:
+    if local_path(url) is None:
+        remedy = "give KeepStep on this machine the server's credentials and endpoint for that bucket"
+    else:
+        remedy = "mount it at that path, writable for KeepStep's user, or give the server a shared folder or a bucket as its storage"
+    return Problem(f"the storage {url} is not shared with this machine ({why})", remedy)
+
+
+def _names(nonce: str) -> tuple[str, str]:
+    if not re.fullmatch(NONCE_PATTERN, nonce):
+        raise ValueError("a nonce has 32 hexadecimal digits")
+    return f".check-{nonce}", f".check-{nonce}-reply"
+
+
+def _use(function: Callable[[str, str], T], url: str, name: str) -> T:
+    try:
+        return _calls.wait(function, url, name, limit_s=ANSWER_S)
+    except Exception as error:  # each kind of storage has its own errors
+        why = getattr(error, "strerror", None) or str(error).partition("\n")[0] or type(error).__name__
+        raise StorageUnusable(why[:200]) from error
+
+
+def _write(url: str, name: str) -> None:
+    open_folder(url).write(name, [], make_folder=False)  # empty, so that it fits on a full disk
+
+
+def _exists(url: str, name: str) -> bool:
+    return open_folder(url).size(name) is not None
+
+
+def _remove(url: str, name: str) -> None:
+    open_folder(url).remove(name)
