@@ -219,7 +219,7 @@ def running(
         home: ClusterProvider = (
             Existing(settings.ray_address)
             if settings.ray_address
-            else EmbeddedCluster(settings.state_dir, nodes, gpus_per_node, settings.local_labels, port_guards)
+            else EmbeddedCluster(settings.state_dir, nodes, gpus_per_node, settings.local_labels, port_guards, settings.cluster_host)
         )
         log_file = settings.state_dir / f"driver-{role}.log"
         cluster = stack.enter_context(
@@ -228,7 +228,7 @@ def running(
         keys = partial(secrets_keys, settings)
         control = assemble(
             store, cluster, cluster, clock, settings.storage, wake, leases, place, keys,
-            sole=sole, ranks_may_outlive_ray=settings.ray_address is not None, monitors=monitors_of(cluster, settings),
+            sole=sole, ranks_may_outlive_ray=bool(settings.ray_address or settings.cluster_host), monitors=monitors_of(cluster, settings),
             costs=Costs(store, clock, settings.prices, settings.currency), rules=settings.rules, uids=settings.uids,
             user_limits=settings.user_limits,
             closed=[str(settings.state_dir), "/proc", "/dev"],

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from keepstep.client.errors import SettingsError
 from keepstep.client.exposed_secrets import SECRET_IN_QUERY
+from orchestrator import remembered
 from orchestrator.core.access import User
 from orchestrator.core.group_spec import roots
 from orchestrator.core.lease import LEASE_S, Lease, foreign
@@ -165,19 +166,32 @@ def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None
 
 
 def replace_old_cluster(settings: Settings) -> None:
-    """Save the jobs of an embedded cluster that another version has started, and end it. Its nodes cannot run this version's jobs."""
+    """End an embedded cluster that has another version or address than this server needs. Raises SettingsError, Unavailable."""
     from orchestrator.adapters.ray import embedded_cluster
+    from orchestrator.adapters.ray.cluster_network import resolve_host
 
-    cluster = embedded_cluster.find(settings.state_dir)
-    if cluster is not None and cluster.version != embedded_cluster.own_version():
-        log.warning("the built-in cluster runs another version of KeepStep; its jobs save their state and continue in a new one")
-        with database(settings.database_url) as engine:
-            if (problem := _save_all(settings, engine, lambda _: None)[1]) is not None:
-                remedy = "try again, use `keepstep down` of the old version, or accept lost steps with `keepstep down --force`"
-                raise SettingsError(
-                    f"the built-in cluster runs another version of KeepStep, and its jobs are not saved: {problem}; {remedy}"
-                )
-        end_cluster(settings, say=lambda _: None)
+    if (joined_at := remembered.load_host(settings.state_dir)) not in ("", settings.cluster_host):
+        raise SettingsError(
+            f"host: other machines join this cluster at {joined_at}, and {settings.host} may cut them off; "
+            f"use `--host {joined_at}`, or first run `keepstep down`"
+        )
+    address = resolve_host(settings.cluster_host) if settings.cluster_host else ""
+    if (cluster := embedded_cluster.find(settings.state_dir)) is None:
+        return
+    if cluster.version != embedded_cluster.own_version():
+        save_and_end_cluster(settings, "runs another version of KeepStep", "`keepstep down` of the old version")
+    elif cluster.host != address:
+        save_and_end_cluster(settings, f"must restart to listen at {settings.host}")
+
+
+def save_and_end_cluster(settings: Settings, why: str, other_way: str = "`keepstep down`") -> None:
+    """End the running embedded cluster, but only if all its jobs have saved their state. Raises SettingsError, Unavailable."""
+    log.warning("the built-in cluster %s; its jobs save their state and continue in a new one", why)
+    with database(settings.database_url) as engine:
+        if (problem := _save_all(settings, engine, lambda _: None)[1]) is not None:
+            remedy = f"try again, use {other_way}, or accept lost steps with `keepstep down --force`"
+            raise SettingsError(f"the built-in cluster {why}, and its jobs are not saved: {problem}; {remedy}")
+    end_cluster(settings, say=lambda _: None)
 
 
 def save_jobs(settings: Settings, say: Callable[[str], None]) -> list[Job]:
@@ -229,7 +243,7 @@ def _stop_jobs(settings: Settings, store: SqlStore, fence: int, save: bool, say:
     cluster = RayCluster(home, f"ks-{store.installation()}", settings.state_dir / "driver-down.log", threading.Event())
     try:
         cluster.open()
-        complete = takedown.stop_jobs(store, cluster, fence, SteadyClock(), roots(settings.storage), save, time.sleep)
+        complete = takedown.stop_jobs(store, cluster, fence, SteadyClock(), roots(store.storage() or settings.storage), save, time.sleep)
         return None if complete else "some jobs did not respond or stop in time"
     except Unavailable as error:
         return str(error)

@@ -10,6 +10,7 @@ import re
 import secrets
 import socket
 from collections.abc import Callable
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -21,6 +22,7 @@ from keepstep.client.errors import SettingsError
 from keepstep.client.exposed_secrets import has_url_secret
 from keepstep.client.finding import TOKEN_FILE, state_folder, stored_token
 from keepstep.frameworks.registry import WARMABLE
+from orchestrator import remembered
 from orchestrator.core.isolation import DEFAULT_UIDS
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.scheduling.contenders import Order, Rules
@@ -30,6 +32,7 @@ from orchestrator.core.user_limits import UserLimits
 from orchestrator.state_folder import KEY_FILE
 
 CONFIG_FILE = "config.toml"
+STORAGE_FOLDER = "storage"
 MIN_TOKEN = 16
 LocalNode = Annotated[str, Field(pattern=r"^local-[1-9][0-9]?$")]
 
@@ -52,6 +55,15 @@ class Settings(BaseSettings):
     prices: list[Price] = Field([], max_length=1000, description="prices of GPU and CPU hours; default: costs are shown in hours")
     currency: str = Field("USD", min_length=1, max_length=8, description="the unit of all prices")
     token: SecretStr | None = Field(None, description="access token; default: the one in the state folder")
+
+    @property
+    def cluster_host(self) -> str | None:
+        """The address or name at which other machines join the embedded cluster. None: it stays on loopback, or there is none."""
+        return self.host if self.ray_address is None and _is_network_host(self.host) else None
+
+    @property
+    def default_storage(self) -> str:
+        return str(self.state_dir / STORAGE_FOLDER)
 
     @field_validator("token")
     @classmethod
@@ -153,7 +165,9 @@ class Settings(BaseSettings):
     def _defaults(cls, values: dict[str, Any]) -> dict[str, Any]:
         folder = Path(values["state_dir"])
         values["database_url"] = values.get("database_url") or f"sqlite:///{folder / 'keepstep.db'}"
-        values["storage"] = values.get("storage") or str(folder / "storage")
+        values["storage"] = values.get("storage") or remembered.load_storage(folder) or str(folder / STORAGE_FOLDER)
+        if not values.get("ray_address") and (host := remembered.load_host(folder)):
+            values.setdefault("host", host)
         return values
 
     @classmethod
@@ -167,6 +181,14 @@ class Settings(BaseSettings):
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         folder = init_settings()["state_dir"]
         return init_settings, env_settings, TomlConfigSettingsSource(settings_cls, toml_file=Path(folder) / CONFIG_FILE)
+
+
+def _is_network_host(host: str) -> bool:
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return host.lower().rpartition(".")[2] != "localhost"
+    return not (address.is_loopback or address.is_unspecified)
 
 
 def _parse_uids(text: str) -> range:

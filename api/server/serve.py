@@ -29,10 +29,12 @@ from pythonjsonlogger.json import JsonFormatter
 from api import server_record
 from api.server import connections, port_guard
 from api.server.app import create_app
+from api.server.own_certificate import with_own_certificate
 from api.server.single_sign_on import Provider
 from api.server.tls import TlsConnection
 from keepstep.client.errors import SettingsError
 from orchestrator import bootstrap
+from orchestrator.adapters.ray.cluster_network import resolve_host
 from orchestrator.roles import Role
 from orchestrator.settings import Settings, access_token
 from orchestrator.state_folder import prepare_state_dir
@@ -80,7 +82,10 @@ def serve(settings: Settings, role: Role, ready: Callable[[str], None], nodes: i
     with ExitStack() as stack:
         stack.enter_context(server_record.only_one(settings.state_dir, name))
         stack.enter_context(_signals(servers))
+        if settings.cluster_host:
+            resolve_host(settings.cluster_host)
         listener = stack.enter_context(_listening(settings))
+        settings = with_own_certificate(settings)
         _log_to_file(settings.state_dir / f"{name}.log")
         guards = stack.enter_context(port_guard.guarding(listener))
         if not (tls := _tls(settings)):

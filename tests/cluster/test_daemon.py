@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray import embedded_cluster, session
+from orchestrator.adapters.ray import cluster_processes, cluster_record, embedded_cluster, session
 from orchestrator.adapters.ray.connection import RayCluster
 from orchestrator.core.model import NodeState
 from orchestrator.errors import Unavailable
@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def _marked(cluster: embedded_cluster.Cluster) -> set[psutil.Process]:
-    return embedded_cluster._processes(cluster.id)
+    return cluster_processes.all_processes(cluster.id)
 
 
 def _one(cluster: embedded_cluster.Cluster, *signs: str) -> psutil.Process:
@@ -151,7 +151,7 @@ from orchestrator.adapters.ray import embedded_cluster
 class Parent:
     def start(self):
         for folder in (embedded_cluster.shared_memory, embedded_cluster.temporary_files):
-            folder(os.environ[embedded_cluster.CLUSTER_MARK]).joinpath("left").touch()
+            folder(os.environ["KEEPSTEP_CLUSTER"]).joinpath("left").touch()
         child = "import signal, time; signal.signal(15, signal.SIG_IGN); time.sleep(1000)"
         return subprocess.Popen([sys.executable, "-c", child], start_new_session=True).pid
 
@@ -219,7 +219,7 @@ def test_a_lost_node_stays_in_view(cluster: embedded_cluster.Cluster, nodes: Ray
 def test_a_start_that_was_killed_midway_can_be_stopped(tmp_path: Path) -> None:
     program = "import sys; from pathlib import Path; from orchestrator.adapters.ray.embedded_cluster import start; start(Path(sys.argv[1]))"
     with subprocess.Popen([sys.executable, "-c", program, str(tmp_path)]) as starter:
-        while (cluster := embedded_cluster._load(tmp_path)) is None or not _marked(cluster):
+        while (cluster := cluster_record.load_cluster(tmp_path)) is None or not _marked(cluster):
             time.sleep(0.02)
         starter.send_signal(signal.SIGKILL)
     assert embedded_cluster.find(tmp_path) is None

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_processes, embedded_cluster
 from tests.cluster.conftest import SCRIPTS, Server, wait_for
 from tests.users import open_to_nobody
 from workers.system.private_files import OTHERS, is_open
@@ -28,7 +28,7 @@ def below(root: Path) -> set[Path]:
 def in_use(cluster: embedded_cluster.Cluster) -> set[Path]:
     """Files, sockets and current folders of its processes in places where all users can write."""
     found = set()
-    for process in embedded_cluster._processes(cluster.id):
+    for process in cluster_processes.all_processes(cluster.id):
         with suppress(psutil.Error):
             sockets = [str(one.laddr) for one in process.net_connections("unix")]
             found |= {Path(path) for path in (process.cwd(), *(file.path for file in process.open_files()), *sockets)}

@@ -15,7 +15,7 @@ import pytest
 from torch.distributed import TCPStore
 
 from keepstep.launcher.store_gate import STORE_HOST
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_processes, embedded_cluster
 from tests.cluster.conftest import SCRIPTS, Server, wait_for
 from tests.cluster.inspecting import LOOPBACK, listening
 from tests.users import needs_root
@@ -101,7 +101,7 @@ def planting(stores: list[TCPStore], first: int, last: int) -> Iterator[None]:
 def test_the_cluster_holds_the_guards_of_the_servers_port(server: Server) -> None:
     cluster = embedded_cluster.find(server.state_dir)
     assert cluster is not None
-    assert len(embedded_cluster._guard_holders(cluster)) == 1
+    assert len(cluster_processes.guard_holders(cluster)) == 1
 
 
 @pytest.mark.slow

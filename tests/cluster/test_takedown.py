@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_record, embedded_cluster
 from tests.cluster.conftest import Server, running, wait_for
 
 pytestmark = pytest.mark.cluster
@@ -67,7 +67,7 @@ def test_after_down_and_a_bare_up_jobs_go_on_on_the_same_gpus_unless_they_had_en
         server.down()
         with pytest.raises(SettingsError, match=r"need 3 x 2 GPUs, but KeepStep may use only 5"):
             embedded_cluster.start(server.state_dir, nodes=3)
-        assert embedded_cluster._last_size(server.state_dir).nodes == 2
+        assert cluster_record.load_last_cluster(server.state_dir).nodes == 2
 
 
 @pytest.mark.exhaustive

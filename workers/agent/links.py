@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import socket
 import struct
 from collections.abc import Collection
@@ -17,7 +16,7 @@ from typing import Literal
 from keepstep.snapshot.neighbor import InboxAddress
 from workers.contract.agent_messages import Link
 from workers.system.clock import seconds_since_boot
-from workers.system.processes import CLUSTER_MARK
+from workers.system.processes import is_only_machine
 
 PROBE_S = 0.2  # between two probes of a link
 PENDING = 10  # unanswered probes that may still succeed
@@ -30,8 +29,8 @@ _RESET = struct.pack("ii", 1, 0)  # closes without leaving a socket in TIME_WAIT
 def silence_limit(seconds: float) -> float:
     """Return the seconds of silence after which this node counts as cut off, if that is ``seconds`` on a real network.
 
-    The built-in cluster has no network that could fail. There, silence means that the machine is busy or a process has died."""
-    return math.inf if CLUSTER_MARK in os.environ else seconds
+    A cluster on one machine has no network that could fail. There, silence means that it is busy or a process has died."""
+    return math.inf if is_only_machine() else seconds
 
 
 class _Probe:

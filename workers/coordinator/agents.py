@@ -36,7 +36,7 @@ from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
 from workers.policy.lost_nodes import RANKS_END_S
 from workers.system.background import in_thread
 from workers.system.clock import SteadyClock
-from workers.system.processes import CLUSTER_MARK, sweep
+from workers.system.processes import is_only_machine, sweep
 
 _log = logging.getLogger(__name__)
 
@@ -206,8 +206,8 @@ class Agents:
 
     async def _lost(self, index: int) -> None:
         if not self.seen[index].node_lost:
-            # In an embedded cluster, all nodes are on this machine, so we can end the ranks ourselves.
-            ended = CLUSTER_MARK in os.environ and not await asyncio.to_thread(sweep, f"{self._key}.{index}", keep_snapshots=True)
+            # If all nodes are on this machine, we can end the ranks ourselves.
+            ended = is_only_machine() and not await asyncio.to_thread(sweep, f"{self._key}.{index}", keep_snapshots=True)
             self.seen[index] = replace(self.seen[index], node_lost=True, ranks_ended_by=self._clock.now() + (0.0 if ended else RANKS_END_S))
             self._changed(True)
 
@@ -305,7 +305,7 @@ class Agents:
 
     async def _sweep(self, place: NodePlace) -> bool:
         """Clean up a node without its agent. Return False if its machine is gone."""
-        if CLUSTER_MARK in os.environ:
+        if is_only_machine():
             await asyncio.to_thread(sweep, f"{self._key}.{place.index}")
             return True
         return await in_thread(sweep_machine, self._key, place)

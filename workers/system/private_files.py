@@ -12,6 +12,7 @@ import shutil
 import stat
 import tempfile
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 OTHERS, STRANGERS = 0o077, 0o007  # all but the owner; all but the owner and the group
@@ -24,6 +25,23 @@ _AT_FDCWD, _RENAME_NOREPLACE, _RENAME_EXCHANGE = -100, 1, 2  # from renameat2(2)
 def private_file(path: str, flags: int) -> int:
     """An ``opener`` for ``open`` that makes new files readable only by their owner."""
     return os.open(path, flags, 0o600)
+
+
+def replace_private(path: Path, content: bytes) -> None:
+    """Replace a file in a private folder atomically and durably. Only its owner can read it. Raises OSError."""
+    fresh = path.with_name(f"{path.name}.tmp")
+    fresh.unlink(missing_ok=True)
+    with open(fresh, "xb", opener=private_file) as file:
+        file.write(content)
+        file.flush()
+        os.fsync(file.fileno())
+    fresh.replace(path)
+    folder = os.open(path.parent, os.O_RDONLY)
+    try:
+        with suppress(OSError):  # not every file system can sync a folder
+            os.fsync(folder)
+    finally:
+        os.close(folder)
 
 
 @contextlib.contextmanager

@@ -28,6 +28,7 @@ from workers.system.unix_users import of_other_users, own, remove_as
 MARK = "KEEPSTEP_GROUP"
 AGENT_MARK = "KEEPSTEP_AGENT_PID"  # leads from a process to its agent, which need not be an ancestor
 CLUSTER_MARK = "KEEPSTEP_CLUSTER"  # set on every process of an embedded cluster, so that all can be ended together
+JOINABLE_MARK = "KEEPSTEP_CLUSTER_JOINABLE"  # set beside it if other machines can join that cluster
 SHM_ROOT = "KEEPSTEP_SHM_ROOT"  # set if a cluster has its own folder
 SHM = Path(os.environ.get(SHM_ROOT) or f"/dev/shm/keepstep-{os.geteuid()}")  # contains one folder per node of a group
 TMP_ROOT = "KEEPSTEP_TMP_ROOT"  # likewise
@@ -38,6 +39,11 @@ SHARED = Path("/dev/shm")
 REMOVE_TIMEOUT_S = 2.0
 ENVIRONMENT_BYTES = 6 << 20  # the most that exec accepts; afterward, a process can declare terabytes to be its environment
 _NODE_MARK = re.compile(rf"({JOB}\.[1-9][0-9]{{0,8}})\.\d+@(.+)")  # the attempt as ``group_key`` writes it
+
+
+def is_only_machine() -> bool:
+    """In a worker of Ray, return whether all nodes of its cluster are certainly on this machine."""
+    return CLUSTER_MARK in os.environ and JOINABLE_MARK not in os.environ
 
 
 def node_mark(key: str, index: int, owner: str) -> str:

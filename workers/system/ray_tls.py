@@ -71,7 +71,7 @@ def issue_pem(token: str, hosts: Iterable[str] = ()) -> bytes:
 
     extensions: list[x509.ExtensionType] = [x509.BasicConstraints(ca=False, path_length=None)]
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if names := [_alternative_name(host) for host in hosts if host.isascii()]:
+    if names := [alternative_name(host) for host in hosts if host.isascii()]:
         extensions.append(x509.SubjectAlternativeName(names))
         usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
     extensions.append(x509.ExtendedKeyUsage(usages))
@@ -117,7 +117,7 @@ def _authority_key(token: str) -> ec.EllipticCurvePrivateKey:
     return ec.derive_private_key(int.from_bytes(secret), ec.SECP256R1())
 
 
-def _alternative_name(host: str) -> x509.GeneralName:
+def alternative_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:

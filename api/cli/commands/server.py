@@ -43,13 +43,17 @@ Host = Annotated[str | None, typer.Option(help="Address to listen on.  [default:
 
 def up(
     nodes: Annotated[
-        int | None, typer.Option(min=1, max=64, help="Number of local Ray nodes, 1 to 64.  [default: as last time, or 1]")
+        int | None, typer.Option(min=0, max=64, help="Number of local nodes, up to 64. 0 needs --host.  [default: as last time, or 1]")
     ] = None,
     gpus_per_node: Annotated[
-        int | None, typer.Option(min=0, max=64, help="GPUs of each local node, 0 to 64. Nodes share none.  [default: as last time, or 0]")
+        int | None,
+        typer.Option(min=0, max=64, help="GPUs of each local node, up to 64.  [default: as last time; at first 0, or all with --host]"),
     ] = None,
     port: Port = None,
-    host: Host = None,
+    host: Annotated[str | None, typer.Option(help="This machine's address, so that others can join.  [default: 127.0.0.1]")] = None,
+    storage: Annotated[
+        str | None, typer.Option(help="Folder or bucket for the files of jobs.  [default: as last time, or in the state folder]")
+    ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -57,8 +61,13 @@ def up(
 
     Ctrl-C stops only the server. Jobs keep running, and the next `keepstep up` manages them again. `keepstep down` also stops the
     built-in cluster.
+
+    With --host, the server uses HTTPS, and other machines can join until `keepstep down`. They all need the same --storage. Your jobs and
+    their files come along.
     """
-    chosen = load_settings(state_dir, port=port, host=host)
+    chosen = load_settings(state_dir, port=port, host=host, storage=storage)
+    if nodes == 0 and chosen.cluster_host is None:
+        raise typer.BadParameter("with 0 nodes, only other machines can train; add `--host ADDRESS`", param_hint="'--nodes'")
     _serve(chosen, Role.UP, as_json, nodes, gpus_per_node)
 
 
@@ -135,7 +144,7 @@ def down(
     running, unless you say --save-jobs: do that before you restart or upgrade that cluster. This also stops a reconciler that uses the same
     state folder.
     """
-    from orchestrator import maintenance
+    from orchestrator import maintenance, remembered
 
     chosen, say = load_settings(state_dir), (lambda _: None) if as_json else show.remark
     if force and save_jobs:
@@ -144,6 +153,7 @@ def down(
     # Hold the lock, so that no server starts on this cluster while it is being stopped.
     with server_record.only_one(chosen.state_dir) if chosen.state_dir.is_dir() else nullcontext():
         had_cluster, jobs = maintenance.end_cluster(chosen, not force, say)
+        remembered.forget_host(chosen.state_dir)
         jobs += maintenance.save_jobs(chosen, say) if save_jobs and chosen.ray_address else []
     if as_json:
         gone = {name: name in ended for name in server_record.NAMES}

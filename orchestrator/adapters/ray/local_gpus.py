@@ -33,6 +33,11 @@ def _listed(value: str) -> list[str]:
     return list(dict.fromkeys(names[:end]))
 
 
+def equal_share(usable: list[str] | None, nodes: int) -> int:
+    """Return the most GPUs that each node can have."""
+    return len(usable or ()) // max(1, nodes)
+
+
 def shortage(usable: list[str] | None, nodes: int, gpus_per_node: int) -> str | None:
     """Return why the nodes cannot each have GPUs of their own; None if they can."""
     if usable is None or nodes * gpus_per_node <= len(usable):

@@ -1,4 +1,4 @@
-"""Starts the processes of the embedded Ray cluster, all on the loopback interface, and exits. Its argument and output are JSON.
+"""Starts the processes of the embedded Ray cluster, by default on loopback, and exits. Its argument and output are JSON.
 
 ``ray start`` replaces 127.0.0.1 with the address of a network card. That would open Ray's ports to the network, and break the cluster when
 a laptop changes its Wi-Fi.
@@ -16,36 +16,39 @@ from pathlib import Path
 from typing import Any
 
 from orchestrator.adapters.ray import node_processes, session_folder
-from orchestrator.adapters.ray.local_gpus import CUDA, HIP, gpus_of_node, shortage, usable_gpus
+from orchestrator.adapters.ray.capacity import machine_name
+from orchestrator.adapters.ray.local_gpus import CUDA, HIP, equal_share, gpus_of_node, shortage, usable_gpus
 
 LOOPBACK = "127.0.0.1"
 
 
 def main() -> None:
-    """Read ``{"temp_dir", "address", "nodes", "cpus", "gpus", "memory", "object_store", "labels"}``, write ``{"address"}`` or
-    ``{"refusal"}``.
+    """Read what ``cluster_starter.begin_nodes`` wants, and write ``{"address"}`` or ``{"refusal"}``.
 
-    ``address``: of the running head, or empty to start one. ``nodes``: numbers of the nodes to start. Sizes are bytes per node."""
+    ``address``: of the running head, or empty to start one. ``nodes``: numbers of the nodes to start, out of ``node_count``. ``gpus``: per
+    node; None: all that there are. Sizes are bytes per node."""
     wanted = json.loads(sys.argv[1])
     output = os.dup(1)
     os.dup2(2, 1)  # Ray prints to stdout
-    variable, usable = _gpus() if wanted["gpus"] else (CUDA, None)
-    if not wanted["address"] and (refusal := shortage(usable, len(wanted["nodes"]), wanted["gpus"])) is not None:
+    variable, usable = (CUDA, None) if wanted["gpus"] == 0 else _gpus()
+    gpus = equal_share(usable, wanted["node_count"]) if wanted["gpus"] is None else wanted["gpus"]
+    if not wanted["address"] and (refusal := shortage(usable, len(wanted["nodes"]), gpus)) is not None:
         os.write(output, json.dumps({"refusal": refusal}).encode())
         return
-    own_gpus = {f"local-{number}": {variable: gpus_of_node(usable, number, wanted["gpus"])} for number in wanted["nodes"]}
-    node_processes.prepare_raylets(own_gpus if wanted["gpus"] else None)
+    own_gpus = {_name_node(wanted, number): {variable: gpus_of_node(usable, number, gpus)} for number in wanted["nodes"]}
+    node_processes.prepare_raylets(own_gpus if gpus else None)
     start = partial(
         node_processes.start,
         outlives_us=True,
-        node_ip_address=LOOPBACK,
+        node_ip_address=wanted["host"] or LOOPBACK,
         memory=wanted["memory"],
         object_store_memory=wanted["object_store"],
     )
     # The head offers no CPUs, so only coordinators run there.
     address = wanted["address"]
     if not address:
-        head = start(node_name="head", temp_dir=wanted["temp_dir"], num_cpus=0, num_gpus=0, gcs_server_port=0)
+        name = machine_name() if wanted["host"] else "head"
+        head = start(node_name=name, temp_dir=wanted["temp_dir"], num_cpus=0, num_gpus=0, gcs_server_port=wanted["port"])
         _tend_folder(head)
         address = head.gcs_address
     sockets = (Path(wanted["temp_dir"]) / "session_latest").resolve() / "sockets"
@@ -55,9 +58,9 @@ def main() -> None:
         for name in names:
             name.unlink(missing_ok=True)  # left by a node that ended
         start(
-            node_name=f"local-{number}",
+            node_name=_name_node(wanted, number),
             num_cpus=wanted["cpus"],
-            num_gpus=wanted["gpus"],
+            num_gpus=gpus,
             labels=wanted.get("labels", {}).get(f"local-{number}", {}),
             gcs_address=address,
             # Ray would pick free names itself, and nodes that start at the same time would pick the same ones.
@@ -68,6 +71,10 @@ def main() -> None:
     with ThreadPoolExecutor() as pool:
         list(pool.map(join, wanted["nodes"]))
     os.write(output, json.dumps({"address": address}).encode())
+
+
+def _name_node(wanted: dict[str, Any], number: int) -> str:
+    return machine_name() if wanted["host"] and wanted["node_count"] == 1 else f"local-{number}"
 
 
 def _tend_folder(head: Any) -> None:

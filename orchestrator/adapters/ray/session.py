@@ -37,7 +37,7 @@ T = TypeVar("T")
 _calls = Calls(32)
 
 
-def ray_environment(token: str | None) -> dict[str, str]:
+def ray_environment(token: str | None, loopback: bool = True) -> dict[str, str]:
     """Return the environment that a cluster's processes and drivers must share. Set it before they import Ray."""
     settings = LONG_RUN_SETTINGS | {
         # A dead node refuses the health check, so it counts as lost after 1.5 s. A slow one has 30 s.
@@ -54,8 +54,8 @@ def ray_environment(token: str | None) -> dict[str, str]:
     }
     if token is None:
         return settings
-    # The last setting makes Ray use 127.0.0.1 instead of the address of a network card.
-    return settings | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token, "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}
+    # With 0, Ray uses 127.0.0.1 instead of the address of a network card.
+    return settings | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token, "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0" if loopback else "1"}
 
 
 def connect(address: str, variables: Mapping[str, str], namespace: str = "keepstep") -> None:

@@ -20,7 +20,7 @@ from orchestrator import maintenance
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.leases import SqlLeases
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_processes, embedded_cluster
 from orchestrator.bootstrap import running
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Job
@@ -72,7 +72,7 @@ def test_processes_of_another_user_are_not_mistaken_for_the_head(tmp_path: Path)
     cluster = embedded_cluster.Cluster(secrets.token_hex(8), "127.0.0.1:1", "t", str(tmp_path), 1)
     theirs = like_a_head(cluster.id, cwd="/", **AS_NOBODY)
     try:
-        assert len(embedded_cluster._processes(cluster.id)) == 2
+        assert len(cluster_processes.all_processes(cluster.id)) == 2
         assert embedded_cluster.head(cluster) == {}
     finally:
         for process in theirs:

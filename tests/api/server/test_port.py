@@ -19,7 +19,7 @@ from api.server import connections
 from api.server.port_guard import _bind_guard, guarding
 from api.server.serve import Server, _listening
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_processes, cluster_record, embedded_cluster
 from orchestrator.settings import Settings, load
 from tests.cluster.conftest import wait_for
 from tests.users import NOBODY, needs_root
@@ -112,7 +112,7 @@ def starting(settings: Settings) -> Iterator[socket.socket]:
 @needs_root
 def test_the_port_is_closed_to_jobs_until_their_cluster_ends(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = embedded_cluster.Cluster(secrets.token_hex(8), "127.0.0.1:1", "t", str(settings.state_dir / "ray"), 1)
-    embedded_cluster._save(settings.state_dir, cluster)
+    cluster_record.save_cluster(settings.state_dir, cluster)
     monkeypatch.setattr(embedded_cluster, "find", lambda _: cluster)
     with socket.create_server((settings.host, settings.port)) as older_release:
         asyncio.run(answer_once(older_release))
@@ -122,7 +122,7 @@ def test_the_port_is_closed_to_jobs_until_their_cluster_ends(settings: Settings,
                 assert open_to_jobs(settings.port) == set()
                 assert asyncio.run(answer_once(listener)).startswith(b"HTTP/1.1 404")
             assert open_to_jobs(settings.port) == set()
-        wait_for("one holder", lambda: len(embedded_cluster._guard_holders(cluster)) == 1, 5)
+        wait_for("one holder", lambda: len(cluster_processes.guard_holders(cluster)) == 1, 5)
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection((settings.host, settings.port))
         assert doctor._port(settings).endswith("is free")

@@ -28,7 +28,7 @@ def tries(monkeypatch: pytest.MonkeyPatch) -> list[str]:
             raise embedded_cluster.StartFailed("Ray did not start: too slow")
         return "127.0.0.1:1"
 
-    monkeypatch.setattr(embedded_cluster, "_launch", launch)
+    monkeypatch.setattr(embedded_cluster, "launch", launch)
     return begun
 
 

@@ -1,0 +1,103 @@
+"""Describes an embedded cluster and its folders, and keeps that record in the state folder."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from importlib.metadata import version
+from pathlib import Path
+
+from orchestrator.adapters.ray.session import ray_environment
+from workers.contract.messages import SCHEMA
+from workers.system import ray_tls
+from workers.system.private_files import replace_private
+from workers.system.processes import SHM_ROOT, TMP_ROOT
+
+RECORD = "cluster.json"
+LAST_CLUSTER = "last-cluster.json"  # the record of the cluster that was stopped last
+Labels = Mapping[str, Mapping[str, str]]
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """An embedded cluster. ``address``: host:port. ``temp_dir``: Ray's files. ``nodes``: without the head. ``cpus_per_node``: None means
+    all cores, at least 2. ``labels``: by node name. ``version``: of the KeepStep that started it; 0.1 has left that out.
+    ``certificate``: the path of its PEM file; 0.2 has none. ``gpus_per_node``: None means that the nodes divide all GPUs.
+    ``host``, ``port``: the IP address and port at which other machines join; without them, it stays on loopback."""
+
+    id: str
+    address: str
+    token: str
+    temp_dir: str
+    nodes: int
+    gpus_per_node: int | None = 0
+    cpus_per_node: int | None = None
+    labels: Labels = field(default_factory=dict)
+    version: str = ""
+    certificate: str = ""
+    host: str = ""
+    port: int = 0
+
+    @property
+    def ray_variables(self) -> dict[str, str]:
+        """The environment that its processes and drivers must share."""
+        tls = ray_tls.variables_for(Path(self.certificate)) if self.certificate else {ray_tls.USE_TLS: "0"}
+        return ray_environment(self.token, loopback=not self.host) | tls
+
+
+def own_version() -> str:
+    """Return what must be equal in the server and the nodes. The schema tells apart the states of development between two releases."""
+    return f"{version('keepstep')} with schema {SCHEMA}"
+
+
+def default_size(last: Cluster, is_joinable: bool) -> Cluster:
+    """Return a cluster that has only a size: that of the ``last`` one. One that opens to other machines gets one node with all GPUs."""
+    size = Cluster("", "", "", "", last.nodes, last.gpus_per_node, last.cpus_per_node, last.labels)
+    if not is_joinable:
+        return replace(size, nodes=max(1, last.nodes))
+    return size if last.host else replace(size, nodes=1, gpus_per_node=None)
+
+
+def folders(cluster: Cluster) -> tuple[Path, ...]:
+    """Return the cluster's folders outside the state folder. Their names are random, so no other user can create them first."""
+    return Path(cluster.temp_dir), shared_memory(cluster.id), temporary_files(cluster.id)
+
+
+def shared_memory(cluster_id: str) -> Path:
+    """Return the folder of a cluster's snapshots and status pages."""
+    return Path(f"/dev/shm/ks-{cluster_id}")
+
+
+def temporary_files(cluster_id: str) -> Path:
+    """Return the folder for temporary files of a cluster's ranks."""
+    return Path(tempfile.gettempdir()) / f"ks-{cluster_id}"  # short: see workers.system.processes.temporary_folder
+
+
+def folder_variables(cluster: Cluster) -> dict[str, str]:
+    """Return the variables that tell the cluster's processes where its folders are."""
+    return {SHM_ROOT: str(shared_memory(cluster.id)), TMP_ROOT: str(temporary_files(cluster.id))}
+
+
+def load_cluster(state_dir: Path) -> Cluster | None:
+    try:
+        return Cluster(**json.loads((state_dir / RECORD).read_text()))
+    except FileNotFoundError:
+        return None
+
+
+def load_last_cluster(state_dir: Path) -> Cluster:
+    """Return the newest cluster that did start, lost or stopped. If there was none, return one of the default size."""
+    lost = load_cluster(state_dir)
+    if lost is not None and lost.address:
+        return lost
+    with suppress(FileNotFoundError, ValueError, TypeError):
+        return Cluster(**json.loads((state_dir / LAST_CLUSTER).read_text()))
+    return Cluster("", "", "", "", 1)
+
+
+def save_cluster(state_dir: Path, cluster: Cluster, name: str = RECORD) -> None:
+    """Replace the record atomically. Only its owner can read it, because it holds the token."""
+    replace_private(state_dir / name, json.dumps(asdict(cluster)).encode())

@@ -1,0 +1,64 @@
+"""What ``keepstep up`` keeps in the state folder, so that later commands need no options and joined machines find their cluster again."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+from keepstep.client.errors import SettingsError
+from workers.system.private_files import replace_private
+
+NETWORK_FILE = "network.json"
+STORAGE_FILE = "storage.url"
+
+
+@dataclass(frozen=True)
+class Network:
+    """How machines reach the built-in cluster. ``token``, ``port``: Ray's. ``host``: as the user gave it; empty after ``keepstep down``."""
+
+    token: str
+    port: int
+    host: str
+
+
+def load_network(state_dir: Path) -> Network | None:
+    """Return None if the cluster was never open to other machines. Raises SettingsError."""
+    path = state_dir / NETWORK_FILE
+    if not (text := _read(path)):
+        return None
+    try:
+        return Network(**json.loads(text))
+    except (ValueError, TypeError) as error:
+        raise SettingsError(f"{path} cannot be read ({error}); restore it, or delete it and let all machines join again") from error
+
+
+def save_network(state_dir: Path, network: Network) -> None:
+    replace_private(state_dir / NETWORK_FILE, json.dumps(asdict(network)).encode())
+
+
+def load_host(state_dir: Path) -> str:
+    """Return where the cluster is open to other machines, also if it was lost since. Empty: nowhere."""
+    network = load_network(state_dir)
+    return network.host if network else ""
+
+
+def forget_host(state_dir: Path) -> None:
+    if (network := load_network(state_dir)) and network.host:
+        save_network(state_dir, replace(network, host=""))
+
+
+def load_storage(state_dir: Path) -> str:
+    return _read(state_dir / STORAGE_FILE).removesuffix("\n")
+
+
+def save_storage(state_dir: Path, url: str) -> None:
+    if url != load_storage(state_dir):
+        replace_private(state_dir / STORAGE_FILE, f"{url}\n".encode())
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text()
+    except (FileNotFoundError, NotADirectoryError, PermissionError):  # ``prepare_state_dir`` explains an unusable folder
+        return ""
