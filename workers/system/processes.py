@@ -18,10 +18,12 @@ import time
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from pathlib import Path
+from typing import BinaryIO
 
 from keepstep.launcher.process_tree import send_signal
 from workers.contract.names import JOB
 from workers.system import memory_limits
+from workers.system.file_rights import FileUser, file_rights_of
 from workers.system.private_files import is_own_folder, make_private, remove_own
 from workers.system.unix_users import of_other_users, own, remove_as
 
@@ -94,11 +96,24 @@ def _marks() -> Iterator[tuple[int, str]]:
 def read_variable(pid: int, name: str) -> str | None:
     """Return a variable with which a process has started. None if it has none of this name, is gone, or is closed to us."""
     environment = bytearray(b"\0")
-    with contextlib.suppress(OSError), open(f"/proc/{pid}/environ", "rb", buffering=0) as file:
+    with contextlib.suppress(OSError), _open_environment(pid) as file:
         while len(environment) < ENVIRONMENT_BYTES and (chunk := file.read(1 << 16)):
             environment += chunk
     _, found, rest = environment.partition(f"\0{name}=".encode())
     return rest.partition(b"\0")[0].decode(errors="replace") if found else None
+
+
+def _open_environment(pid: int) -> BinaryIO:
+    """Raises OSError. In a container, root lacks CAP_SYS_PTRACE, so it must open the file as its owner."""
+    path = Path(f"/proc/{pid}/environ")
+    try:
+        return path.open("rb", buffering=0)
+    except PermissionError:
+        if os.geteuid() != 0:
+            raise
+    owner = path.stat()
+    with file_rights_of(FileUser(owner.st_uid, owner.st_gid)):
+        return path.open("rb", buffering=0)
 
 
 def inodes_being_written(pids: Sequence[int]) -> dict[int, Path]:

@@ -371,3 +371,11 @@ def test_a_process_cannot_choose_the_memory_that_a_search_takes(job: str) -> Non
         finally:
             tracemalloc.stop()
     assert peak < 32 << 20
+
+
+@needs_root
+def test_root_in_a_container_ends_the_processes_of_other_users(job: str) -> None:
+    with subprocess.Popen(["cat"], env={MARK: f"{job}.1.0@here"}, stdin=subprocess.PIPE, **AS_NOBODY) as orphan:
+        code = f"from workers.system.processes import end_group; end_group('{job}.1')"
+        subprocess.run(["setpriv", "--bounding-set=-all,+dac_override,+kill,+setuid,+setgid", sys.executable, "-c", code], check=True)
+    assert orphan.returncode == -signal.SIGKILL
