@@ -12,12 +12,13 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from orchestrator.core.gpu_use import GpuSample
-from orchestrator.core.model import Node, NodeState, Wish
+from orchestrator.core.model import Node, Wish
 from orchestrator.core.nodes import verbs
-from orchestrator.core.nodes.advice import Advice, advise
+from orchestrator.core.nodes.advice import Advice, advise, raised_alarms
 from orchestrator.core.nodes.observation import forgotten, observe
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import Alarms, NodeChange, NodeEvent, NodeReason, NodeRecord
+from orchestrator.core.nodes.renaming import find_former
 from orchestrator.errors import Conflict, NotFound, Unavailable
 from orchestrator.jobs.event_log import log_node_events
 from orchestrator.ports import Clock, Nodes, NodeStore
@@ -44,22 +45,27 @@ class NodeService(OnBehalf):
         self._store, self._nodes, self._clock, self._wake = store, nodes, clock, wake
 
     def nodes(self) -> list[NodeView]:
-        """Return all nodes, the head first, then by name. Raises Unavailable if Ray does not respond and no node is stored."""
+        """Return all nodes by name, each once for each worker. Raises Unavailable if Ray does not respond and no node is stored."""
         listed, now = self._listed(), self._clock.now()
-        return self.explain([record for record in self._records(listed) if not forgotten(record, now)], stale=listed is None)
+        views = self.explain([record for record in self._records(listed) if _is_listed(record, now)], stale=listed is None)
+        return [_of_worker(view, worker) for view in views for worker in view.record.workers]
 
     def node(self, ref: str) -> NodeView:
         """Raises NotFound ``node_not_found``."""
         return self._view(self._listed(), ref)
 
     def stored(self) -> list[NodeView]:
-        """Return all nodes as the reconciler saw them last, without asking Ray."""
+        """Return all machines as the reconciler saw them last, without asking Ray."""
         return self.explain(self.stored_records())
 
     def stored_records(self) -> list[NodeRecord]:
         """Like ``stored``, without jobs and advice, which take most of the time."""
         now = self._clock.now()
-        return [record for record in self._records(None) if not forgotten(record, now)]
+        return [record for record in self._records(None) if _is_listed(record, now)]
+
+    def head(self) -> NodeRecord | None:
+        """Return the saved record of Ray's head, which may be no node."""
+        return next((record for record in self._store.records().values() if record.seen.head and record.reachable), None)
 
     def stored_node(self, ref: str) -> NodeView:
         """Like ``node``, without asking Ray."""
@@ -87,6 +93,10 @@ class NodeService(OnBehalf):
 
     def alarms(self) -> Alarms:
         return self._store.alarms()
+
+    def raised_alarms(self) -> list[tuple[str, str, float]]:
+        """Return the reason, message and start of each alarm that holds."""
+        return raised_alarms(self.alarms(), self.head())
 
     def cordon(self, ref: str, reason: str, wish: Wish = Wish.CORDONED, deadline_s: float | None = None) -> NodeView:
         """``deadline_s``: in how many seconds the machine goes away."""
@@ -117,9 +127,11 @@ class NodeService(OnBehalf):
         """Apply a verb, which also learns whether jobs hold the node. Raises NotFound, Refused."""
         listed = self._listed()
         for _ in range(_TRIES):
-            view = self._view(listed, ref)
+            stored = self._store.records()
+            view = self.explain([_find(self._records(listed), ref)])[0]
             # Start from the stored record: only the reconciler saves observations, with their events.
-            change = NodeChange(self._store.records().get(view.record.name, view.record), self._clock.now(), self.principal.actor)
+            change = NodeChange(stored.get(view.record.name, view.record), self._clock.now(), self.principal.actor)
+            change.former = find_former(stored, listed or ()).get(view.record.name, ())
             self.principal.audit(target=view.record.name)
             verb(change, bool(view.jobs))
             with suppress(Conflict):
@@ -143,16 +155,24 @@ class NodeService(OnBehalf):
             return None
 
     def _view(self, listed: Sequence[Node] | None, ref: str) -> NodeView:
-        return self.explain([_find(self._records(listed), ref)], stale=listed is None)[0]
+        view = self.explain([_find(self._records(listed), ref)], stale=listed is None)[0]
+        meant = [worker for worker in view.record.workers if ref != view.record.name and worker.id.startswith(ref)]
+        return _of_worker(view, meant[0]) if meant else view
 
     def _records(self, listed: Sequence[Node] | None) -> list[NodeRecord]:
         records, now = self._store.records(), self._clock.now()
         if listed is not None:
             records = {name: change.record for name, change in observe(records, listed, now).items()}
-        namesakes = [
-            replace(records[n.name], seen=n) for n in listed or () if n.state is NodeState.READY and n.id != records[n.name].seen.id
-        ]
-        return sorted([*records.values(), *namesakes], key=lambda r: (not r.seen.head, _natural(r.name), r.seen.id))
+        return sorted(records.values(), key=lambda record: _natural(record.name))
+
+
+def _is_listed(record: NodeRecord, now: float) -> bool:
+    return not record.seen.is_server and not forgotten(record, now)
+
+
+def _of_worker(view: NodeView, worker: Node) -> NodeView:
+    """Return the view with one worker's id, address and capacity. Health, cordons and jobs stay those of its machine."""
+    return view if worker is view.record.seen else replace(view, record=replace(view.record, seen=worker))
 
 
 def _natural(name: str) -> str:
@@ -161,8 +181,11 @@ def _natural(name: str) -> str:
 
 
 def _find(records: Sequence[NodeRecord], ref: str) -> NodeRecord:
-    found = [record for record in records if ref in (record.name, record.seen.id)]
+    found = [record for record in records if ref == record.name or any(worker.id == ref for worker in record.workers)]
     found = found or [record for record in records if len(ref) >= 12 and any(node_id.startswith(ref) for node_id in record.ids)]
+    at_address = [record for record in records if record.is_worker and record.seen.address == ref]  # its name in release 0.2
+    if not found and len(at_address) == 1:
+        return at_address[0]
     if not found:
         raise NotFound("node_not_found", f"no node has the id or name {ref!r}; `keepstep node list` lists them")
-    return found[-1]  # a worker before the head of the same name
+    return found[0]

@@ -12,11 +12,10 @@ SOURCES = {
 }
 
 
-def loss_text(steps: int, seconds: float | None, source: str) -> str:
+def loss_text(steps: int, seconds: float | None, source: str, shares_machine: bool = False) -> str:
     """Return `repeats 3 steps (about 6 s), and resumes from memory`."""
-    if not steps:
-        return f"repeats no finished step, and {SOURCES[source]}"
-    return f"repeats {steps_text(steps, seconds)}, and {SOURCES[source]}"
+    text = f"repeats {steps_text(steps, seconds) if steps else 'no finished step'}, and {SOURCES[source]}"
+    return f"{text}. More than half of its workers share one machine, and would fail together" if shares_machine else text
 
 
 def steps_text(steps: int, seconds: float | None) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from keepstep.client.losses import steps_text
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
@@ -17,6 +17,7 @@ class Loss:
     steps: int
     seconds: float | None
     source: Source
+    shares_machine: bool = False  # see ``Behind``
 
 
 def at_risk(job: Job) -> tuple[Loss, Loss] | None:
@@ -34,7 +35,8 @@ def at_risk(job: Job) -> tuple[Loss, Loss] | None:
             steps, source = unsaved, Source.STORAGE if job.stored_step else Source.NONE
         return Loss(steps, steps / speed if speed else None, source)
 
-    return loss(behind.in_memory, Source.MEMORY), loss(behind.on_peers, Source.PEER)
+    of_node = loss(None if behind.shares_machine else behind.on_peers, Source.PEER)
+    return loss(behind.in_memory, Source.MEMORY), replace(of_node, shares_machine=behind.shares_machine)
 
 
 def describe_cost(job: Job) -> str | None:

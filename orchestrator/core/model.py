@@ -267,7 +267,7 @@ class Wish(StrEnum):
 
 @dataclass(frozen=True)
 class Node:
-    """A machine in the Ray cluster. ``free_*``: resources that Ray has not assigned."""
+    """A node as Ray lists it. Those of one ``name`` are the workers of one machine. ``free_*``: resources that Ray has not assigned."""
 
     id: str  # Ray node id, hex
     name: str
@@ -285,6 +285,14 @@ class Node:
     wish: Wish = Wish.SCHEDULABLE
     deadline: float | None = None  # of a drain: the machine goes away then, Unix seconds
     outdated: bool = False  # its KeepStep is too old for this server's jobs. Only known of the head
+    # Only in a node's record:
+    siblings: tuple[Node, ...] = ()  # the machine's other living workers
+    overlaps_since: float | None = None  # it joined beside another worker, which may be its dead predecessor
+
+    @property
+    def is_server(self) -> bool:
+        """Whether it only serves Ray's head or a server of KeepStep. People never see these as nodes."""
+        return self.cpus <= 0 and bool(self.id)  # a damaged record has neither
 
     @property
     def gpu_type(self) -> str | None:

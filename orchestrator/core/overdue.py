@@ -124,7 +124,7 @@ def _describe(job: Job, late: dict[Tier, Lag]) -> str:
         risk = f"If the nodes lose their memory, it repeats {(job.step or 0) - (job.stored_step or 0):,} steps"
     else:
         what, loss = ("rank", losses[0]) if Tier.SNAPSHOTS in late else ("node", losses[1])
-        risk = f"If a {what} fails, it {loss_text(loss.steps, loss.seconds, loss.source)}"
+        risk = f"If a {what} fails, it {loss_text(loss.steps, loss.seconds, loss.source, loss.shares_machine)}"
     cause = next((f"Last error: {lag.cause}" for lag in late.values() if lag.cause), "No error was reported")
     where = "the storage" if Tier.CHECKPOINTS in late else "the network"
     return f"{text}. {risk}. Check {where} and the nodes' shared memory. {cause}"

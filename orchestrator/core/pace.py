@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
 
+from workers.contract.machines import is_concentrated
 from workers.contract.messages import RankReport
 from workers.contract.timesheet import Bucket, Timesheet
 
@@ -34,6 +35,7 @@ class Behind:
 
     in_memory: int | None
     on_peers: int | None
+    shares_machine: bool = False  # one machine has most of the nodes, so ``on_peers`` does not hold for its loss
 
     @classmethod
     def of(cls, ranks: Sequence[RankReport]) -> Behind | None:
@@ -46,7 +48,11 @@ class Behind:
             lags = [max(0, finished - safe) for finished, safe in steps if safe]
             return max(lags) if lags and all(safe != 0 for _, safe in steps) else None
 
-        return cls(worst([(node.finished, node.in_memory) for node in nodes]), worst([(node.finished, node.on_peers) for node in nodes]))
+        return cls(
+            worst([(node.finished, node.in_memory) for node in nodes]),
+            worst([(node.finished, node.on_peers) for node in nodes]),
+            is_concentrated([rank.node_name for rank in ranks if rank.safe]),
+        )
 
 
 @dataclass(frozen=True)

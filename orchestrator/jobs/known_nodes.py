@@ -22,7 +22,7 @@ class KnownNodes:
 
     def all(self) -> list[Node]:
         """Return the saved nodes, including those that have left."""
-        return [record.seen for record in self._store.nodes.records().values()]
+        return [worker for record in self._store.nodes.records().values() for worker in record.workers]
 
     def labels(self, resources: Resources) -> set[tuple[tuple[str, str], ...]]:
         """Return the labels of each kind of node that could run a job."""

@@ -18,6 +18,7 @@ from typing import Any
 from orchestrator.core.model import World
 from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
 from orchestrator.core.nodes.records import DAY, NodeRecord, PendingCheck, PendingClear
+from orchestrator.core.nodes.renaming import find_former
 from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.states import AttemptState
 from orchestrator.errors import Unavailable
@@ -61,7 +62,8 @@ class NodePass:
             return world
         records, now = self._store.records(), self._clock.now()
         busy = {place.node_id for a in world.attempts.values() if a.state is not AttemptState.ENDED for place in a.nodes}
-        self._read_reports(records, now)
+        renamed = {name: former[0] for name, former in find_former(records, world.nodes).items()}
+        self._read_reports(records | renamed, now)
         checked, cleared = self._results(records)
         self._reports |= cleared
         incidents = self._store.blaming(self._incidents_seen, now - DAY)
@@ -72,6 +74,8 @@ class NodePass:
         self._save(plan, fence)
         settled = takewhile(lambda found: abs(now - found[1].at) > AMENDED_S, incidents)
         self._incidents_seen = max((number for number, _ in settled), default=self._incidents_seen)
+        replaced = {record.name for change in plan.changes for record in change.former}
+        records = {name: record for name, record in records.items() if name not in replaced}
         records |= {change.record.name: change.record for change in plan.changes}
         self._start_calls(records, busy)
         world = apply_cordons(world, records, now, monitored=self._monitors is not None)
@@ -117,10 +121,10 @@ class NodePass:
             if len(running) >= MAX_CALLS:
                 return
             started = name in running or (name in self._calls and self._calls[name][0] == request)
-            no_room = records[name].seen.id in busy or sum(map(_is_load, running.values())) >= MAX_LOAD_CHECKS
+            no_room = records[name].is_held(busy) or sum(map(_is_load, running.values())) >= MAX_LOAD_CHECKS
             if started or (_is_load(request) and no_room):
                 continue
-            idle = [r.name for r in records.values() if r.takes_jobs and r.name != name and r.seen.id not in busy]
+            idle = [r.name for r in records.values() if r.takes_jobs and r.name != name and not r.is_held(busy)]
             future = self._submit(partial(self._call, name, request, idle[:PARTNERS]))
             self._calls[name], running[name] = (request, future), request
             future.add_done_callback(self._ended)

@@ -10,6 +10,7 @@ from orchestrator.core.model import IdleGpus, World
 from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.ports import NodeStore
 from workers.contract.health import HealthReport, Usage
+from workers.health.merging import merge_usage
 
 LOOK_S = 5.0
 STALE_S = 90.0  # an older report or look says nothing about the GPUs now
@@ -35,12 +36,14 @@ class UsageMeter:
             return self._idle
         is_sample_due = now // SAMPLE_S != self._looked_at // SAMPLE_S
         self._looked_at = now
-        names = {record.seen.id: name for name, record in records.items() if record.reachable and name in reports}
-        usage = assign_jobs({node_id: _current_usage(reports[name], now) for node_id, name in names.items()}, world)
+        reporting = [(record, reports[name]) for name, record in records.items() if record.reachable and name in reports]
+        parts = {record.name: report.parts or ((record.seen.id, report),) for record, report in reporting}
+        usage = assign_jobs({node_id: _current_usage(report, now) for each in parts.values() for node_id, report in each}, world)
         self._unused_since = track_unused(self._unused_since, usage, world, now)
         self._idle = find_idle(self._unused_since, now)
         if usage and is_sample_due:
-            self._store.save_usage({names[node_id]: sample for node_id, sample in usage.items()}, fence, now)
+            samples = {name: merge_usage([usage[node_id] for node_id, _ in each]) for name, each in parts.items()}
+            self._store.save_usage(samples, fence, now)
         return self._idle
 
 

@@ -69,7 +69,7 @@ class Projects(OnBehalf):
 
     def overbooked(self) -> str:
         """Return a warning if the quotas promise more GPUs than the nodes have; empty otherwise."""
-        have = sum(record.seen.gpus for record in self._store.nodes.records().values() if record.takes_jobs)
+        have = sum(worker.gpus for record in self._store.nodes.records().values() if record.takes_jobs for worker in record.workers)
         promised = sum(sum(project.quota.values()) for project in self._store.projects.all().values())
         return f"the quotas add up to {promised} GPUs, but the nodes that take jobs have {have}, so not all can be met" * (promised > have)
 

@@ -113,7 +113,7 @@ class Server:
             self.post(f"/jobs/{job.id}/cancel", {"force": True})
         for job in jobs:
             job.wait()
-        wait_for("all nodes are back", lambda: [node["state"] for node in self.get("/nodes")["items"]] == ["READY"] * (1 + self.nodes))
+        wait_for("all nodes are back", lambda: [node["state"] for node in self.get("/nodes")["items"]] == ["READY"] * self.nodes)
         self.forgive_nodes()
 
     def forgive_nodes(self) -> None:

@@ -52,7 +52,7 @@ def servers(tmp_path: Path) -> Iterator[list[Server]]:
 def test_three_servers_start_at_once(servers: list[Server], busy: None) -> None:
     with ThreadPoolExecutor(len(servers)) as pool:
         list(pool.map(Server.up, servers))
-    assert all(len(server.get("/nodes")["items"]) == 3 for server in servers)
+    assert all(len(server.get("/nodes")["items"]) == 2 for server in servers)
 
 
 def test_jobs_that_are_cancelled_all_at_once_end_soon(own_server: Server, busy: None) -> None:

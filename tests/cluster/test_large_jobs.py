@@ -45,7 +45,7 @@ LOCAL_KILLS: dict[str, Kill] = {
 
 
 def repair(server: Server) -> None:
-    wait_for("all nodes are back", lambda: [node["state"] for node in server.get("/nodes")["items"]] == ["READY"] * (1 + server.nodes), 180)
+    wait_for("all nodes are back", lambda: [node["state"] for node in server.get("/nodes")["items"]] == ["READY"] * server.nodes, 180)
     server.forgive_nodes()
 
 

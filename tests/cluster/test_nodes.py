@@ -39,6 +39,6 @@ def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_when_it_is_back(server
     assert incident["recovery_seconds"] > 0
     assert set(job.noted(0)) == set(range(1, max(job.noted(0)) + 1))
     job.assert_nothing_left()
-    ready = [(name, "READY") for name in ("head", "local-1", "local-2", "local-3")]
+    ready = [(name, "READY") for name in ("local-1", "local-2", "local-3")]
     wait_for("the lost node has a successor", lambda: sorted((n["name"], n["state"]) for n in server.get("/nodes")["items"]) == ready, 30)
     assert incident["blamed_node"] not in {n["id"] for n in server.get("/nodes")["items"]}

@@ -126,7 +126,7 @@ def test_api_and_reconciler_run_apart(environment: dict[str, str], tmp_path: Pat
         assert (api.http.get("/readyz").status_code, "keepstep_reconciler_leads" in api.http.get("/metrics").text) == (503, False)
         spec = {"name": "counts", "framework": "plain", "command": ["python", "-c", COUNTS]}
         job_id = api.http.post("/api/v1/jobs", json=spec).raise_for_status().json()["id"]
-        assert {node["state"] for node in api.http.get("/api/v1/nodes").json()["items"]} == {"READY"}  # the head, and its node
+        assert {node["state"] for node in api.http.get("/api/v1/nodes").json()["items"]} == {"READY"}
 
         reconciler = Server(folder, environment, "reconciler")  # both in one state folder
         wait_for(lambda: api.state(job_id) == "RUNNING")

@@ -43,6 +43,9 @@ class Inheritance:
         folders = filter(is_own_folder, self._shm.parent.glob(f"{spec.job_id}.*@{owner}"))
         earlier = (folder for folder in folders if _is_before(folder, spec.attempt))
         found = [(lineage, folder) for folder in earlier if (lineage := self._read_lineage(folder))]
+        # Another agent of this job may be on the same machine, so each takes the folder with its own ranks first.
+        ranks = spec.ranks_on(int(self._shm.name.partition("@")[0].rpartition(".")[2]))
+        found.sort(key=lambda pair: not _has_snapshots(pair[1], ranks))
         for lineage, folder in sorted(found, key=lambda pair: pair[0].generation, reverse=True):
             if end_group(folder.name):  # a process has survived SIGKILL
                 continue
@@ -82,6 +85,10 @@ class Inheritance:
         except (OSError, ValueError):
             return None
         return label.lineage if label.node_name == self._node_name else None
+
+
+def _has_snapshots(folder: Path, ranks: Sequence[int]) -> bool:
+    return any(any(folder.glob(NodeFiles(folder).snapshot(rank, "*").name)) for rank in ranks)
 
 
 def _is_before(folder: Path, attempt: int) -> bool:

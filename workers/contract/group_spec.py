@@ -10,6 +10,7 @@ from typing import Literal
 
 from keepstep.frameworks.trials import Trial
 from keepstep.rank.roles import serves
+from workers.contract.machines import order_ring
 from workers.contract.messages import SCHEMA, Failure, NodePlace, Origin, RankReport
 from workers.contract.names import group_key
 from workers.contract.protection import ProtectionState
@@ -231,9 +232,16 @@ class GroupSpec:
         first = self.positions[index] * self.resources.processes_per_node
         return tuple(range(first, first + self.resources.processes_per_node))
 
+    @cached_property
+    def _ring(self) -> tuple[list[int], dict[int, int]]:
+        """The indexes of the nodes in the order of the ring, and where each one is in it."""
+        ring = [self.lineup[position] for position in order_ring([place.name for place in self.nodes])]
+        return ring, {index: at for at, index in enumerate(ring)}
+
     def neighbor(self, index: int, side: int) -> int:
-        """Return the index of the next (``side`` = 1) or previous (-1) node. The lineup forms a ring."""
-        return self.lineup[(self.positions[index] + side) % len(self.nodes)]
+        """Return the index of the next (``side`` = 1) or previous (-1) node in a ring that alternates between machines."""
+        ring, places = self._ring
+        return ring[(places[index] + side) % len(ring)]
 
     @property
     def key(self) -> str:

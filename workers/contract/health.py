@@ -103,6 +103,7 @@ class HealthReport:
     usage: Usage = Usage()
     settled: bool = True  # False: the monitor is too new to have found faults that must last for a few polls
     notice: SpotNotice | None = None
+    parts: tuple[tuple[str, HealthReport], ...] = ()  # if the machine has several workers: Ray's id and the report of each
 
 
 class CheckLevel(StrEnum):

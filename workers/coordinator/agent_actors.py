@@ -19,7 +19,7 @@ from workers.contract.messages import NodePlace
 from workers.contract.names import agent_name, reservation_name
 from workers.contract.secrets import Secrets
 from workers.coordinator.arguments import Pickled
-from workers.system.node_tasks import living_machines, make_remote, start_on_node
+from workers.system.node_tasks import find_successors, make_remote, start_on_node
 from workers.system.processes import sweep
 
 SWEEP_S = 60.0
@@ -73,10 +73,9 @@ def sweep_machine(key: str, place: NodePlace) -> bool:
     """Remove a node's processes and files without its agent, also after its machine has joined again with a new id.
 
     Returns False if the machine is not in the cluster. Raises Ray's errors."""
-    address = next((node["NodeManagerAddress"] for node in ray.nodes() if node["NodeID"] == place.node_id), "")
-    if (living := living_machines().get(address)) is not None:
-        ray.get(start_on_node(living, sweep, f"{key}.{place.index}"), timeout=SWEEP_S)
-    return living is not None
+    successors = find_successors(ray.nodes(), place.node_id)
+    ray.get([start_on_node(node_id, sweep, f"{key}.{place.index}") for node_id in successors], timeout=SWEEP_S)
+    return bool(successors)
 
 
 def _reservation(key: str, place: NodePlace) -> Any | None:

@@ -7,6 +7,7 @@ A node only moves to the right. If the same machine is granted again, it gets a 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -166,7 +167,9 @@ def best_lineup(group: Group, now: float) -> Lineup | None:
     draining = [place for place in present if place.index in roster.draining]
     draining.sort(key=lambda place: (place.index in roster.sick, place.node_id == blamed))  # the last ones go first
     ready = [spare.place for spare in roster.spares if spare.warming_since is None]
-    healthy = [place for place in present if place.index not in roster.draining] + ready
+    staying = [place for place in present if place.index not in roster.draining]
+    on_machine = Counter(place.name for place in staying if place.name)
+    healthy = staying + sorted(ready, key=lambda place: on_machine[place.name])
     healthy.sort(key=lambda place: place.index == roster.unwanted)
     warming = len(ready) < len(roster.spares)
     waited = roster.short_since is None or roster.vacate is not None or now - roster.short_since >= group.spec.timeouts.shrink_s

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
+
+LOOPBACK = "127.0.0.1"
 
 
 @lru_cache(maxsize=16)
@@ -15,11 +17,27 @@ def make_remote(code: Callable[..., Any]) -> Any:
     return ray.remote(code)
 
 
-def living_machines() -> dict[str, str]:
-    """Return the id of a living node for each address in the cluster. A machine keeps its address when it joins again."""
+def cleanup_site(raw: Mapping[str, Any]) -> str:
+    """Name the processes and the shared memory that an entry of ``ray.nodes()`` can clean up.
+
+    Each container has its own, even if it shares its machine's name and address. Only the nodes of a local cluster share them."""
+    return LOOPBACK if raw["NodeManagerAddress"] == LOOPBACK else f"{raw['NodeName']} ({raw['NodeID'][:12]})"
+
+
+def living_sites() -> dict[str, str]:
+    """Return the id of a living node for each ``cleanup_site``."""
     import ray
 
-    return {node["NodeManagerAddress"]: node["NodeID"] for node in ray.nodes() if node["Alive"]}
+    return {cleanup_site(node): node["NodeID"] for node in ray.nodes() if node["Alive"]}
+
+
+def find_successors(nodes: Sequence[Mapping[str, Any]], node_id: str) -> list[str]:
+    """Return the ids of the living ``nodes`` that may see a node's files: itself, or else the workers with its address or host name."""
+    old = next((node for node in nodes if node["NodeID"] == node_id), None)
+    if old is None or old["Alive"]:
+        return [node_id] if old else []
+    workers = (node for node in nodes if node["Alive"] and "CPU" in node["Resources"])
+    return [node["NodeID"] for node in workers if any(node[key] == old[key] for key in ("NodeManagerAddress", "NodeManagerHostname"))]
 
 
 def start_on_node(node_id: str, function: Callable[..., Any], *args: Any) -> Any:

@@ -193,7 +193,7 @@ def _overview(
         checkpoints=checkpoints, events=events, outputs=outputs, failure_advice=advise_after_failure(job),
         gpu_chart=gpu_chart, chosen=chosen_values(job.spec, job.chosen),
         protection_cost=describe_cost(job),
-        losses=[loss_text(loss.steps, loss.seconds, loss.source) for loss in at_risk(job) or ()],
+        losses=[loss_text(loss.steps, loss.seconds, loss.source, loss.shares_machine) for loss in at_risk(job) or ()],
     )  # fmt: skip
 
 

@@ -14,7 +14,6 @@ from api.server import threads
 from api.server.context import Cursor, ServerContext
 from api.server.errors import ApiProblem
 from api.server.routes.jobs import parse_labels
-from orchestrator.core.nodes.advice import raised_alarms
 from orchestrator.core.states import ACTIVE, JobState
 from orchestrator.use_cases import UseCases
 
@@ -73,6 +72,6 @@ def _cluster(here: UseCases) -> dict[str, object]:
         "barcode": barcode(capacity),
         "uses": nodes.USES,
         "urgent": sum(nodes.urgency(record) is nodes.Urgency.NEEDS_YOU for record in records),
-        "alarms": raised_alarms(here.nodes.alarms()),
+        "alarms": here.nodes.raised_alarms(),
         "problem": here.status.cluster_problem(),
     }

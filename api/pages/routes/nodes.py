@@ -18,7 +18,6 @@ from api.server.context import Cursor, ServerContext
 from api.server.pagination import page_of
 from api.server.routes.nodes import Name, NodeRequest
 from orchestrator.core.model import Wish
-from orchestrator.core.nodes.advice import raised_alarms
 from orchestrator.core.nodes.records import DAY, NodeRecord
 from orchestrator.core.spec_errors import InvalidSpec
 from orchestrator.errors import Refused
@@ -38,22 +37,16 @@ def nodes_page(request: Request, here: ServerContext, q: Search = "", cursor: Cu
     on_page, following = page_of(sorted(found, key=lambda record: urgency[record.name]), threads.PAGE, cursor)
     shown = here.nodes.explain(on_page)
     usage = here.nodes.usage(shown)
-    workers = {record.name for record in records if record.seen.cpus or not record.seen.head}
-    urgent = {name for name, level in urgency.items() if level is nodes.Urgency.NEEDS_YOU}
     return page(
         request,
         "nodes/list.html",
         rows=[nodes.row(view, usage.get(view.record.name)) for view in shown],
         job_names=here.queries.job_names({job for view in shown for job in view.jobs}),
         total=len(records),
-        workers=len(workers),
-        shown_workers=sum(record.name in workers for record in on_page),
-        urgent=len(urgent & workers),
-        head_is_urgent=bool(urgent - workers),
-        counts=Counter(urgency[record.name] for record in found if record.name in workers),
-        heads={urgency[record.name] for record in found if record.name not in workers},
+        urgent=sum(level is nodes.Urgency.NEEDS_YOU for level in urgency.values()),
+        counts=Counter(urgency[record.name] for record in found),
         capacity=nodes.capacity(records),
-        raised=raised_alarms(here.nodes.alarms()),
+        raised=here.nodes.raised_alarms(),
         cluster_problem=here.status.cluster_problem(),
         q=q,
         cursor=cursor,

@@ -83,10 +83,10 @@ def matches(record: NodeRecord, text: str) -> bool:
 
 def capacity(records: Sequence[NodeRecord]) -> Capacity:
     """Count what jobs hold and what is left. A part of a CPU counts as a whole one."""
-    on_gpus, nodes, total = any(record.seen.gpus for record in records), {}, Counter[str]()
+    on_gpus, nodes, total = any(node.gpus for record in records for node in record.workers), {}, Counter[str]()
     for record in records:
-        node = record.seen
-        size, idle = (node.gpus, int(node.free_gpus)) if on_gpus else (int(node.cpus), int(node.free_cpus))
+        size = sum(int(node.gpus if on_gpus else node.cpus) for node in record.workers)
+        idle = sum(int(node.free_gpus if on_gpus else node.free_cpus) for node in record.workers)
         if size:
             nodes[record.name] = (
                 {"used": size - idle, "free" if record.takes_jobs else "sick": idle} if record.reachable else {"none": size}
@@ -104,7 +104,7 @@ def shaded(percent: float | None) -> Cell:
 
 def gpu_cells(record: NodeRecord, usage: Usage) -> dict[int, Cell]:
     """Return a cell for each GPU that Ray or the monitor knows, by index."""
-    busy = dict.fromkeys(range(record.seen.gpus)) | {gpu.index: gpu.busy_percent for gpu in usage.gpus}
+    busy = dict.fromkeys(range(sum(node.gpus for node in record.workers))) | {gpu.index: gpu.busy_percent for gpu in usage.gpus}
     worst = {condition.subject: condition.action for condition in reversed(record.conditions)}
     return {index: _marked(shaded(busy[index]), worst.get(f"GPU {index}")) for index in sorted(busy)}
 

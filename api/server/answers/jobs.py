@@ -170,7 +170,9 @@ def _progress(job: Job) -> answers.CheckpointProgress | None:
 
 
 def _loss(loss: Loss | None) -> answers.Loss | None:
-    return None if loss is None else answers.Loss(steps=loss.steps, seconds=loss.seconds, source=loss.source.value)
+    if loss is None:
+        return None
+    return answers.Loss(steps=loss.steps, seconds=loss.seconds, source=loss.source.value, shares_machine=loss.shares_machine)
 
 
 def _shares(times: StepTimes | None) -> answers.StepShares | None:

@@ -8,8 +8,7 @@ from pydantic import TypeAdapter
 
 from api.server.answers.times import utc, utc_or_none
 from keepstep.client import answers
-from orchestrator.core.nodes.advice import raised_alarms
-from orchestrator.core.nodes.records import Alarms, Check, Cordon, NodeEvent
+from orchestrator.core.nodes.records import Check, Cordon, NodeEvent
 from orchestrator.node_service import NodeView
 from workers.contract.health import Condition, Usage
 
@@ -33,8 +32,8 @@ def node_answer(view: NodeView, usage: Usage | None, history: Sequence[NodeEvent
     )  # fmt: skip
 
 
-def cluster_answer(alarms: Alarms, history: Sequence[NodeEvent]) -> answers.Cluster:
-    raised = [answers.Alarm(reason=reason, message=message, since=utc(since)) for reason, message, since in raised_alarms(alarms)]
+def cluster_answer(alarms: Sequence[tuple[str, str, float]], history: Sequence[NodeEvent]) -> answers.Cluster:
+    raised = [answers.Alarm(reason=reason, message=message, since=utc(since)) for reason, message, since in alarms]
     return answers.Cluster(alarms=raised, history=_events(history))
 
 

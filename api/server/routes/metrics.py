@@ -20,7 +20,7 @@ from api.server.errors import documented
 from orchestrator.core.ledger.totals import Totals
 from orchestrator.core.metrics import JobMetrics, Spread
 from orchestrator.core.nodes.advice import NodeStatus
-from orchestrator.core.nodes.records import KEEPSTEP, Alarms
+from orchestrator.core.nodes.records import KEEPSTEP, Alarms, NodeRecord
 from orchestrator.errors import Unavailable
 from orchestrator.loop.reconciler import Work
 from orchestrator.node_service import NodeView
@@ -41,7 +41,7 @@ def metrics(here: ServerContext) -> Response:
         found += _of_jobs(here.queries.figures(), here.clock.now())
         found += _of_usage(here.costs.overall(), here.costs.currency)
         nodes = here.nodes.stored()
-        found += _of_nodes(nodes, here.nodes.alarms())
+        found += _of_nodes(nodes, here.nodes.head(), here.nodes.alarms())
         found += _of_gpus(here.nodes.usage(nodes))
     registry = CollectorRegistry()
     registry.register(_Collected([*found, *_of_server(here.status.work(), here.status.database_failures())]))
@@ -110,12 +110,13 @@ def _of_usage(totals: Totals, currency: str | None) -> Iterator[Metric]:
     yield GaugeMetricFamily("keepstep_missing_prices", "Prices that keepstep_cost lacks.", value=len(totals.missing_prices))
 
 
-def _of_nodes(views: Sequence[NodeView], alarms: Alarms) -> Iterator[Metric]:
-    nodes = GaugeMetricFamily("keepstep_nodes", "Nodes by status, without a head that runs no jobs.", labels=["status"])
+def _of_nodes(views: Sequence[NodeView], head: NodeRecord | None, alarms: Alarms) -> Iterator[Metric]:
+    nodes = GaugeMetricFamily("keepstep_nodes", "Nodes by status. A machine with several workers counts once.", labels=["status"])
     for status in NodeStatus:
-        nodes.add_metric([status], sum(view.advice.status is status and view.record.seen.cpus > 0 for view in views))
+        nodes.add_metric([status], sum(view.advice.status is status for view in views))
     conditions = GaugeMetricFamily("keepstep_node_conditions", "Conditions that hold now.", labels=["node", "type", "severity"])
-    for labels, count in Counter((v.record.name, c.type, c.severity) for v in views for c in v.record.conditions).items():
+    records = [view.record for view in views] + ([head] if head and head.seen.is_server else [])
+    for labels, count in Counter((record.name, c.type, c.severity) for record in records for c in record.conditions).items():
         conditions.add_metric(labels, count)
     cordons = GaugeMetricFamily("keepstep_node_cordoned", "1 for each cordon, by keepstep, a person or the cloud.", labels=["node", "by"])
     for view in views:

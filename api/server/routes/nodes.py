@@ -75,7 +75,8 @@ Asked = Annotated[NodeRequest, Depends(json_body(NodeRequest))]
 
 @router.get("/nodes", summary="List nodes", responses=documented(422))
 def nodes(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[answers.Node]:
-    """The head comes first, then all others by name. A lost node stays listed for a day, or as long as it is cordoned."""
+    """Sorted by name. A machine with several workers is listed once for each. Server processes are not listed. A lost node stays listed
+    for a day, or as long as it is cordoned."""
     views, following = page_of(here.nodes.nodes(), limit, cursor)
     usage = here.nodes.usage(views)
     return Page[answers.Node](items=[node_answer(view, usage.get(view.record.name)) for view in views], next_cursor=following)
@@ -146,8 +147,9 @@ def clear(
 
 @router.get("/cluster", summary="Get the cluster's alarms", responses=documented())
 def cluster(here: ServerContext) -> answers.Cluster:
-    """An alarm needs a person: the circuit breaker has stopped automatic cordons, or cordons leave no node for jobs."""
-    return cluster_answer(here.nodes.alarms(), here.nodes.history(None, HISTORY))
+    """An alarm needs a person: the circuit breaker has stopped automatic cordons, cordons leave no node for jobs, or the
+    cluster's head has a problem."""
+    return cluster_answer(here.nodes.raised_alarms(), here.nodes.history(None, HISTORY))
 
 
 @router.post("/cluster/reset-breaker", summary="Reset the circuit breaker", responses=documented(413, 422), openapi_extra=body(NodeRequest))

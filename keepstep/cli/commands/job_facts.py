@@ -102,7 +102,7 @@ def _recovery(job: Job) -> Facts:
     losses = {"if a rank fails": job.get("rank_loss"), "if a node fails": job.get("node_loss")}  # an older server has neither
     if job.get("protection") != "none":  # else that line has the loss
         for name, loss in losses.items():
-            yield name, loss and loss_text(loss["steps"], loss["seconds"], loss["source"])
+            yield name, loss and loss_text(loss["steps"], loss["seconds"], loss["source"], loss.get("shares_machine", False))
     yield "restarts", job["restarts"]
     left = {kind: max(0, budget["limit"] - budget["used"]) for kind, budget in job["budgets"].items() if budget["used"]}
     yield "restarts left", ", ".join(f"{count} for {kind}" for kind, count in left.items())

@@ -35,6 +35,8 @@ def nodes(as_json: AsJson = False, state_dir: StateDir = None) -> None:
         show.items_as_json(items)
         return
     extra = {"GPU TYPE": [n.get("gpu_type") for n in items], "LABELS": [_labels(n) for n in items]}
+    if len({n["name"] for n in items}) < len(items):  # a machine has several workers
+        extra = {"ADDRESS": [n["address"] for n in items], **extra}
     extra = {name: cells for name, cells in extra.items() if any(cells)}
     rows = [[n["name"], n["status"], show.age(n["since"]), len(n["jobs"]), *_free(n)] for n in items]
     show.table(
@@ -42,7 +44,7 @@ def nodes(as_json: AsJson = False, state_dir: StateDir = None) -> None:
         [[*row, *cells] for row, *cells in zip(rows, *extra.values(), strict=True)],
         cut=extra.keys() & {"LABELS"},
     )
-    sick = [n for n in items if n["status"] != "healthy"]
+    sick = list({n["name"]: n for n in items if n["status"] != "healthy"}.values())
     for found in sick[:EXPLAINED]:
         print()
         _explain(found)

@@ -58,7 +58,7 @@ def _read(client: Client) -> dict[str, Any]:
 
 
 def _draw(nodes: Sequence[Node], jobs: Sequence[Job], alarms: Sequence[Alarm], height: int = sys.maxsize) -> None:
-    nodes = sorted((n for n in nodes if n["cpus"] or n["why"]), key=lambda n: n["status"] == "healthy")
+    nodes = sorted(nodes, key=lambda n: n["status"] == "healthy")
     rows = max(2, height - OTHER_LINES - ALARM_LINES * len(alarms))
     shown = nodes[: max(rows // 2, rows - len(jobs))]
     show.facts([("nodes", _counts(n["status"] for n in nodes)), ("jobs", _counts(job["state"].lower() for job in jobs))])

@@ -43,6 +43,8 @@ class Loss(TypedDict):
     """About how long these steps take, without the restart. null until the job's speed is known."""
     source: Literal["memory", "peer", "storage", "none"]
     """Where the state would come from: the same nodes' memory, other nodes' memory, or a checkpoint. `none`: the job would start over."""
+    shares_machine: bool
+    """true in `node_loss` if more than half of the job's workers share one machine. The other fields are then about its loss."""
 
 
 class Origin(TypedDict):

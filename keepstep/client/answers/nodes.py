@@ -117,11 +117,12 @@ class Node(TypedDict):
     id: str
     """Ray's id. It changes each time the node starts."""
     name: str
+    """Its machine's name. Workers of one name share their cordons, conditions, history and list of jobs."""
     address: str
     state: NodeState
     """What the cluster observes."""
     head: bool
-    """true for Ray's head node."""
+    """true if it is also Ray's head. A head that runs no jobs is not listed."""
     cpus: float
     gpus: int
     gpu_type: str | None
@@ -164,7 +165,7 @@ class Alarm(TypedDict):
     """A problem of the whole cluster that needs a person."""
 
     reason: str
-    """`BreakerTripped` or `NoNodeLeft`."""
+    """`BreakerTripped`, `NoNodeLeft` or `HeadUnhealthy`."""
     message: str
     since: Time
 

@@ -132,6 +132,8 @@ class SqlNodes:
                 guard(connection, fence)
             for change in plan.changes:
                 _write(connection, change.record)
+                if change.former:
+                    _move_history(connection, change.former, change.record.name)
             for record in plan.forget:
                 connection.execute(delete(NODES).where(NODES.c.name == record.name, NODES.c.version == record.version))
             upsert(connection, META, [{"key": key, "value": json.dumps(at)} for key, at in plan.alarms.items()], ("key",))
@@ -152,6 +154,15 @@ def _write(connection: Connection, record: NodeRecord) -> None:
         written = insert_new(connection, NODES, [columns], ("name",))
     if not written:
         raise Conflict(f"node {record.name} has changed since version {record.version}")
+
+
+def _move_history(connection: Connection, former: Sequence[NodeRecord], name: str) -> None:
+    """Give the history of the ``former`` records to the node ``name``, and delete them. Raises Conflict."""
+    connection.execute(update(NODE_GPU_SAMPLES).where(NODE_GPU_SAMPLES.c.owner == former[0].name).values(owner=name))
+    for record in former:
+        connection.execute(update(NODE_EVENTS).where(NODE_EVENTS.c.node == record.name).values(node=name))
+        if connection.execute(delete(NODES).where(NODES.c.name == record.name, NODES.c.version == record.version)).rowcount != 1:
+            raise Conflict(f"node {record.name} has changed since version {record.version}")
 
 
 def _record(columns: Mapping[str, Any]) -> NodeRecord:

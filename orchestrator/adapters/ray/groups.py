@@ -39,7 +39,7 @@ from workers.contract.secrets import Secrets
 from workers.coordinator.actor import Coordinator
 from workers.coordinator.agent_actors import make_agent, release, reserve, reserved
 from workers.coordinator.arguments import Pickled, cut
-from workers.system.node_tasks import living_machines, make_remote, start_on_node
+from workers.system.node_tasks import cleanup_site, living_sites, make_remote, start_on_node
 from workers.system.processes import clean_up_groups
 
 _log = logging.getLogger(__name__)
@@ -276,10 +276,10 @@ class RayGroups:
         A process that survives SIGKILL hangs in the kernel, in a driver or file system. It executes no more code, so the job can continue.
         A later search for orphans removes what it leaves behind.
         """
-        living = {node["NodeID"]: node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
+        living = {node["NodeID"]: cleanup_site(node) for node in ray.nodes() if node["Alive"]}
         left, late = self._sweeps[keep_snapshots].sweep(key, {living[node] for node in nodes & living.keys() or living}, SWEEP_S)
-        killed = [f"processes {pids} on node {address} hang in the kernel after SIGKILL" for address, pids in left.items()]
-        unknown = [f"node {address} did not end the group's processes within {SWEEP_S:g} s" for address in late]
+        killed = [f"processes {pids} on node {site} hang in the kernel after SIGKILL" for site, pids in left.items()]
+        unknown = [f"node {site} did not end the group's processes within {SWEEP_S:g} s" for site in late]
         waited_s = time.monotonic() - self._killed.setdefault(key, time.monotonic()) if killed else 0.0
         if unknown or (killed and waited_s < KERNEL_S):
             raise Unavailable("; ".join(killed + unknown))
@@ -310,7 +310,7 @@ def _is_ours(placement_group: str) -> bool:
     return False
 
 
-def _begin_here(keep_snapshots: bool, address: str, keys: list[str]) -> Future[dict[str, list[int]]]:
+def _begin_here(keep_snapshots: bool, site: str, keys: list[str]) -> Future[dict[str, list[int]]]:
     return _HERE.submit(clean_up_groups, keys, keep_snapshots)
 
 
@@ -318,10 +318,10 @@ def _done_here(task: Future[dict[str, list[int]]]) -> dict[str, list[int]] | Non
     return task.result() if task.done() else None
 
 
-def _begin_sweep(keep_snapshots: bool, address: str, keys: list[str]) -> Any:
-    node = living_machines().get(address)
+def _begin_sweep(keep_snapshots: bool, site: str, keys: list[str]) -> Any:
+    node = living_sites().get(site)
     if node is None:
-        raise Unavailable(f"node {address} has just left the cluster")
+        raise Unavailable(f"node {site} has just left the cluster")
     return start_on_node(node, clean_up_groups, keys, *([True] if keep_snapshots else []))  # nodes of 0.2 take only the keys
 
 

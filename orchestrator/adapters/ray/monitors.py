@@ -1,4 +1,4 @@
-"""Keeps one monitor actor on every node, and polls it. Runs in the driver.
+"""Keeps one monitor actor on every worker and on the head, and polls it. Runs in the driver.
 
 - The actors belong to the driver, so Ray ends them with it. They also end when the server no longer leads, and so stops asking.
 - One thread talks to all of them and waits for none. ``reports`` only reads what has arrived.
@@ -10,16 +10,17 @@ import logging
 import statistics
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from typing import Any
 
 from orchestrator.adapters.ray.session import answer
+from orchestrator.core.nodes.names import HEAD, name_of_raylet
 from orchestrator.errors import Unavailable
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
-from workers.health import pairing
+from workers.health import merging, pairing
 from workers.health.admission import proven_offset
 from workers.health.check_runner import agreed, combined, longest_s
 from workers.health.memory import load
@@ -37,6 +38,7 @@ SILENT_S = 120.0  # then a monitor is replaced
 RESTART_DELAYS_S = (0.0, 2.0, 10.0, 60.0)  # by failures in a row
 RESPONSE_S = 30.0
 SILENT = "MonitorSilent"
+NAME_SHARED = "NameShared"
 
 
 @dataclass(frozen=True)
@@ -69,11 +71,25 @@ class Watched:
     number: int = -1  # of the newest answer
     report: HealthReport | None = None
     clock_offset_s: float | None = None
+    listed_at: float = field(default_factory=time.time)  # Unix seconds
 
 
 def common_offset(offsets: list[float]) -> float:
     """Return the offset that most machines share. It is not 0 if the wrong clock is the server's."""
     return statistics.median([0.0, *offsets]) if len(offsets) > 1 else 0.0
+
+
+def report_machine(workers: Sequence[Watched]) -> HealthReport | None:
+    """Return what the monitors of one name have found; None if none has answered."""
+    reports = {worker.node_id: worker.report for worker in workers if worker.report is not None}
+    if len(workers) == 1 or not reports:
+        return workers[0].report
+    merged = merging.merge_reports(reports)
+    since = workers[-1].listed_at  # a dead predecessor has not answered since
+    if len({load(report.memory).real.boot_id for report in reports.values() if report.at > since and report.settled}) > 1:
+        message, remedy = "Different machines have this name, so they share cordons and faults", "Give each its own host name or --name."
+        merged = replace(merged, conditions=(*merged.conditions, warning(NAME_SHARED, message, since, remedy)))
+    return replace(merged, settled=merged.settled and len(reports) == len(workers))
 
 
 class RayMonitors:
@@ -82,7 +98,8 @@ class RayMonitors:
     def __init__(self, here: bool, warm: tuple[str, ...]) -> None:
         self._here, self._warm = here, warm
         self._wanted: Wanted | None = None
-        self._nodes: dict[str, Watched] = {}  # by name; replaced, never changed
+        self._nodes: dict[str, Watched] = {}  # by id, oldest first; replaced, never changed
+        self._machines: dict[str, list[Watched]] = {}  # the same by name
         self._listed_at = -NODE_LIST_S
         self._lock = threading.Lock()  # never held during a call to Ray
         threading.Thread(target=self._run, name="monitors", daemon=True).start()
@@ -91,30 +108,38 @@ class RayMonitors:
         self, config: HealthConfig, storage: str, memories: Mapping[str, str], recordings: Mapping[str, Recording]
     ) -> dict[str, HealthReport]:
         self._wanted = Wanted(config, storage, memories, recordings, time.monotonic())
-        return {name: node.report for name, node in self._nodes.items() if node.report is not None}
+        return {name: report for name, workers in self._machines.items() if (report := report_machine(workers)) is not None}
 
     def are_wanted(self) -> bool:
         """Return whether the server asks for reports, which only the leading one does."""
         return self._wanted is not None and time.monotonic() - self._wanted.at <= UNWANTED_S
 
     def clear(self, name: str, condition_type: str | None) -> HealthReport:
-        node, actor = self._running(name)
-        (cleared,) = _get([actor.clear.remote(time.time(), condition_type)], RESPONSE_S)
-        self._accept(node, actor, cleared)
-        return cleared.report  # type: ignore[no-any-return]
+        reports = {}
+        for node, actor in self._running(name):
+            (cleared,) = _get([actor.clear.remote(time.time(), condition_type)], RESPONSE_S)
+            self._accept(node, actor, cleared)
+            reports[node.node_id] = cleared.report
+        return merging.merge_reports(reports)
 
     def check(self, name: str, level: CheckLevel) -> tuple[CheckResult, ...]:
         try:
-            node, actor = self._running(name)
-            use_gpus = _gpus_are_free(node)
-            (results,) = _get([actor.check.remote(level, use_gpus)], longest_s(self._config))
-            return tuple(map(_disturbed, results) if use_gpus and not _gpus_are_free(node) else results)
+            return merging.merge_checks(self._check_worker(node, actor, level) for node, actor in self._running(name))
         except Unavailable as error:
             return (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
 
+    def _check_worker(self, node: Watched, actor: Any, level: CheckLevel) -> tuple[CheckResult, ...]:
+        workers = [worker for worker in self._machines.get(node.name, ()) if worker.gpus]  # they may see each other's GPUs
+        use_gpus = bool(node.gpus) and all(map(_gpus_are_free, workers))
+        try:
+            (results,) = _get([actor.check.remote(level, use_gpus)], longest_s(self._config))
+        except Unavailable as error:
+            return (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
+        return tuple(map(_disturbed, results) if use_gpus and not all(map(_gpus_are_free, workers)) else results)
+
     def check_pair(self, pair: pairing.Pair, use_gpus: bool) -> CheckResult:
         try:
-            both = [self._running(name) for name in pair]
+            both = [self._running(name)[-1] for name in pair]
             offers = _get(
                 [actor.offer_all_reduce.remote(node.address, use_gpus and _gpus_are_free(node)) for node, actor in both], RESPONSE_S
             )
@@ -131,17 +156,17 @@ class RayMonitors:
         assert self._wanted is not None
         return self._wanted.config
 
-    def _running(self, name: str) -> tuple[Watched, Any]:
-        """Return a node and its actor, once that has answered a poll. Skips the start delay. Raises Unavailable."""
+    def _running(self, name: str) -> list[tuple[Watched, Any]]:
+        """Return a machine's workers and their actors, once all have answered a poll. Skips the start delay. Raises Unavailable."""
         began = time.monotonic()
         while time.monotonic() - began < RESPONSE_S:
-            node = self._nodes.get(name)
-            if node is None and self._listed_at > began:
+            workers = self._machines.get(name, ())
+            if not workers and self._listed_at > began:
                 raise Unavailable(f"node {name} has no monitor: it has left the cluster, or is the head of a local cluster")
-            if node is not None:
-                with self._lock:
-                    if node.number >= 0:
-                        return node, node.actor
+            with self._lock:
+                if workers and all(node.number >= 0 for node in workers):
+                    return [(node, node.actor) for node in workers]
+                for node in workers:
                     if not node.failures:
                         node.start_at = 0.0
             time.sleep(0.05)
@@ -184,27 +209,43 @@ class RayMonitors:
     def _living(self, start_at: float) -> dict[str, Watched]:
         import ray
 
-        known, living = {node.node_id: node for node in self._nodes.values()}, {}
-        # Head and worker on one machine share a name. The one that runs jobs gets the monitor.
-        for raw in sorted(ray.nodes(), key=lambda raw: (raw["Resources"].get("CPU", 0), raw["NodeID"] in known)):
-            name, node_id, resources = raw["NodeName"], raw["NodeID"], raw["Resources"]
-            if raw["Alive"] and not (self._here and "node:__internal_head__" in resources):
-                new = Watched(name, node_id, raw["NodeManagerAddress"], resources.get("GPU", 0), start_at, "CPU" in resources)
-                living[name] = known.get(node_id, new)
+        listed = {raw["NodeID"]: raw for raw in ray.nodes() if raw["Alive"]}
+        living = {node_id: node for node_id, node in self._nodes.items() if node_id in listed}
+        for node_id in sorted(listed.keys() - living.keys()):
+            raw = listed[node_id]
+            name, resources = name_of_raylet(raw), raw["Resources"]
+            if "CPU" in resources or (name == HEAD and not self._here):
+                living[node_id] = Watched(name, node_id, raw["NodeManagerAddress"], resources.get("GPU", 0), start_at, "CPU" in resources)
         return living
 
     def _keep(self, nodes: dict[str, Watched]) -> None:
-        before, self._nodes = self._nodes, nodes
-        for name, node in before.items():
-            if nodes.get(name) is not node:
-                self._end(node)
+        machines: dict[str, list[Watched]] = {}
+        for node in nodes.values():
+            machines.setdefault(node.name, []).append(node)
+        for gone in (node for node_id, node in self._nodes.items() if node_id not in nodes):
+            self._end(gone)
+            for heir in machines.get(gone.name, ()):
+                self._pass_on_faults(gone, heir)
+        self._nodes, self._machines = nodes, machines
+
+    def _pass_on_faults(self, gone: Watched, heir: Watched) -> None:
+        """Restart a sibling's monitor with the latched conditions of a worker that has left. They must outlive its container."""
+        if gone.report is None or not any(one.latched for one in gone.report.conditions):
+            return
+        self._end(heir)
+        own = heir.report or gone.report
+        memory = merging.add_conditions(own.memory, [gone.report.memory])
+        heir.report = replace(own, conditions=conditions_in(load(memory), self._config.rules), memory=memory, settled=False)
 
     def _start(self, node: Watched, wanted: Wanted) -> None:
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
         there = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
         warm = self._warm if node.runs_jobs else ()
-        node.actor = _actor_class().options(scheduling_strategy=there).remote(wanted.config, wanted.storage, _memory(node, wanted), warm)
+        memory = _memory(node, wanted)
+        if node.report is None and any(sibling.gpus != node.gpus for sibling in self._machines[node.name]):
+            memory = merging.forget_inventory(memory)
+        node.actor = _actor_class().options(scheduling_strategy=there).remote(wanted.config, wanted.storage, memory, warm)
 
     def _poll(self, node: Watched, actor: Any, wanted: Wanted, common_s: float) -> None:
         now, sent_at = time.monotonic(), time.time()

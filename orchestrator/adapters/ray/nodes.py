@@ -14,6 +14,7 @@ from orchestrator.adapters.ray.head_version import HeadVersion
 from orchestrator.adapters.ray.session import answer
 from orchestrator.core.model import Node, NodeState
 from orchestrator.core.node_labels import GPU_TYPE, RAY_GPU_TYPE
+from orchestrator.core.nodes.names import name_of_raylet
 from orchestrator.core.resources import CPUS, GPUS, MEMORY, Need
 from orchestrator.core.scheduling.demand import Demand
 from orchestrator.ports import Clock
@@ -36,12 +37,12 @@ class RayNodes:
         """Return living and recently lost nodes, the head first, then by name. Raises Unavailable."""
         seen, free = answer(lambda: (ray.nodes(), available_resources_per_node()))
         now = self._clock.now()
-        names = {node["NodeName"] for node in seen if node["Alive"]}
+        names = {name_of_raylet(raw) for raw in seen if raw["Alive"] and "CPU" in raw["Resources"]}
         nodes = []
         for raw in seen:
             if raw["Alive"]:
                 self._lost_at.pop(raw["NodeID"], None)
-            elif now - self._lost_at.setdefault(raw["NodeID"], now) > SHOW_LOST_S or raw["NodeName"] in names:
+            elif now - self._lost_at.setdefault(raw["NodeID"], now) > SHOW_LOST_S or name_of_raylet(raw) in names:
                 continue  # lost for too long, or back under the same name
             node = _node(raw, free.get(raw["NodeID"], {}))
             is_old = node.head and raw["Alive"] and not self._here and self._head_version.is_old(node.id)
@@ -71,7 +72,7 @@ def _node(raw: dict[str, Any], free: dict[str, float]) -> Node:
     total = raw["Resources"]
     return Node(
         id=raw["NodeID"],
-        name=raw["NodeName"],
+        name=name_of_raylet(raw),
         address=raw["NodeManagerAddress"],
         state=NodeState.READY if raw["Alive"] else NodeState.UNREACHABLE,
         cpus=total.get("CPU", 0.0),

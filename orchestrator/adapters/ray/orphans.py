@@ -11,7 +11,7 @@ from typing import Any
 
 import ray
 
-from workers.system.node_tasks import living_machines, start_on_node
+from workers.system.node_tasks import living_sites, start_on_node
 from workers.system.processes import leftover_groups
 
 FIRST_SEARCH_S = 15.0  # after a node joins; gives agents of ended groups time to clean up themselves
@@ -25,7 +25,7 @@ class Orphans:
     def __init__(self, owner: str) -> None:
         self._owner = owner
         self._found: set[str] = set()
-        self._due: dict[str, float] = {}  # node address: monotonic time of its next search
+        self._due: dict[str, float] = {}  # cleanup site: monotonic time of its next search
         self._searches: list[Any] = []
         self._next_check = 0.0
 
@@ -45,9 +45,9 @@ class Orphans:
         self._found.discard(key)
 
     def _start_searches(self) -> None:
-        now, nodes = time.monotonic(), living_machines()
-        self._due = {address: self._due.get(address, now + FIRST_SEARCH_S) for address in nodes}
-        for address, node in nodes.items():
-            if self._due[address] <= now:
-                self._due[address] = now + SEARCH_INTERVAL_S
+        now, nodes = time.monotonic(), living_sites()
+        self._due = {site: self._due.get(site, now + FIRST_SEARCH_S) for site in nodes}
+        for site, node in nodes.items():
+            if self._due[site] <= now:
+                self._due[site] = now + SEARCH_INTERVAL_S
                 self._searches.append(start_on_node(node, leftover_groups, self._owner))

@@ -14,7 +14,7 @@ from typing import Any
 POLL_INTERVAL_S = 0.05
 BATCH = 20  # groups per task; some have processes that take seconds to end
 KEPT_RESULTS = 200  # of one node; a caller that returns for an older one gets a new cleanup
-Survivors = dict[str, list[int]]  # group or node address: pids that survived SIGKILL
+Survivors = dict[str, list[int]]  # group or cleanup site: pids that survived SIGKILL
 
 
 class NodeQueue:
@@ -59,32 +59,32 @@ class NodeQueue:
 
 
 class Sweeps:
-    """The cleanups of all nodes. ``begin(address, keys)`` and ``result``: see ``NodeQueue``."""
+    """The cleanups of all nodes. ``begin(site, keys)`` and ``result``: see ``NodeQueue``."""
 
     def __init__(self, begin: Callable[[str, list[str]], Any], result: Callable[[Any], Survivors | None]) -> None:
         self._begin, self._result = begin, result
         self._nodes: dict[str, NodeQueue] = {}
         self._lock = threading.Lock()
 
-    def sweep(self, key: str, addresses: Collection[str], limit_s: float) -> tuple[Survivors, list[str]]:
-        """Clean up the group ``<job>.<attempt>`` on these nodes. Return pids that survived SIGKILL, by address, and the late nodes.
+    def sweep(self, key: str, sites: Collection[str], limit_s: float) -> tuple[Survivors, list[str]]:
+        """Clean up the group ``<job>.<attempt>`` on these nodes. Return pids that survived SIGKILL, by site, and the late nodes.
 
         Late nodes did not finish within ``limit_s``. Their tasks continue, and the next call for this group waits for the same tasks."""
         deadline = time.monotonic() + limit_s
         with self._lock:
-            for address in addresses:
-                self._node(address).request(key)
-        survivors, late = Survivors(), list(addresses)
+            for site in sites:
+                self._node(site).request(key)
+        survivors, late = Survivors(), list(sites)
         while True:
             with self._lock:
-                results = {address: self._node(address).poll(key) for address in late}
-            survivors |= {address: pids for address, pids in results.items() if pids}
-            late = [address for address, pids in results.items() if pids is None]
+                results = {site: self._node(site).poll(key) for site in late}
+            survivors |= {site: pids for site, pids in results.items() if pids}
+            late = [site for site, pids in results.items() if pids is None]
             if not late or time.monotonic() > deadline:
                 return survivors, late
             time.sleep(POLL_INTERVAL_S)
 
-    def _node(self, address: str) -> NodeQueue:
-        if address not in self._nodes:
-            self._nodes[address] = NodeQueue(lambda keys: self._begin(address, keys), self._result)
-        return self._nodes[address]
+    def _node(self, site: str) -> NodeQueue:
+        if site not in self._nodes:
+            self._nodes[site] = NodeQueue(lambda keys: self._begin(site, keys), self._result)
+        return self._nodes[site]

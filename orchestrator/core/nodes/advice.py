@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import shlex
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -17,6 +18,8 @@ BREAKER_TRIPPED = (
     "cause or a wrong health rule, then run `keepstep node reset-breaker -r REASON`."
 )
 NO_NODE_LEFT = "Every node is cordoned or lost, so no job can start. `keepstep node list` says what to do about each."
+HEAD_UNHEALTHY = "HeadUnhealthy"
+HEAD_OUTDATED = "The cluster's head runs an older KeepStep, so no job can start. Run `keepstep down --save-jobs`, and upgrade all machines."
 
 
 class NodeStatus(StrEnum):
@@ -41,13 +44,24 @@ class Advice:
     remedy: str | None = None
 
 
-def raised_alarms(alarms: Alarms) -> list[tuple[NodeReason, str, float]]:
-    """Return the reason, message and start of each alarm that holds."""
+def raised_alarms(alarms: Alarms, head: NodeRecord | None) -> list[tuple[str, str, float]]:
+    """Return the reason, message and start of each alarm that holds. ``head``: the record of Ray's head."""
     known = (
         (NodeReason.BREAKER_TRIPPED, BREAKER_TRIPPED, alarms.breaker_since),
         (NodeReason.NO_NODE_LEFT, NO_NODE_LEFT, alarms.no_node_since),
+        *((HEAD_UNHEALTHY, message, since) for message, since in (_head_problems(head) if head else ())),
     )
     return [(reason, message, since) for reason, message, since in known if since is not None]
+
+
+def _head_problems(head: NodeRecord) -> Iterator[tuple[str, float]]:
+    """A head without jobs is in no list of nodes, but all jobs depend on it."""
+    if head.seen.outdated:
+        yield HEAD_OUTDATED, head.seen_since
+    worst = next((one for one in head.conditions if one.action is not HealthAction.RECORD), None)
+    if head.seen.is_server and worst is not None:
+        clear = f"Then run {command('clear', head.name)}" if worst.latched else ""
+        yield f"The cluster's head at {head.seen.address} has a problem: {_text(worst.message, worst.remedy, clear)}", worst.since
 
 
 def command(verb: str, name: str) -> str:

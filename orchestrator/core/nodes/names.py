@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
+from typing import Any
 
+HEAD = "head"  # reserved for Ray's head, if it runs no jobs
 MAX_LENGTH = 200  # leaves room for a suffix in a file name
 NAME_RULE = f"Use up to {MAX_LENGTH} letters, digits, dots, hyphens and underscores, and start with a letter or digit"
 
@@ -16,4 +19,18 @@ def name_of_host(host: str) -> str | None:
     """Return the node name for a host name; None if it does not tell machines apart."""
     if host.partition(".")[0].lower() in ("localhost", "(none)"):  # the kernel's default is "(none)"
         return None
-    return re.sub(r"[^A-Za-z0-9._-]+", "-", host).strip("._-")[:MAX_LENGTH] or None
+    return _avoid_head(re.sub(r"[^A-Za-z0-9._-]+", "-", host).strip("._-")[:MAX_LENGTH]) or None
+
+
+def name_of_raylet(raw: Mapping[str, Any]) -> str:
+    """Return the name for an entry of ``ray.nodes()``."""
+    given, address = str(raw["NodeName"]), str(raw["NodeManagerAddress"])
+    if "node:__internal_head__" in raw["Resources"] and not raw["Resources"].get("CPU"):
+        return HEAD
+    if given in ("", address):  # the default of `ray start` and of release 0.2
+        return name_of_host(raw["NodeManagerHostname"]) or address
+    return _avoid_head(given)
+
+
+def _avoid_head(name: str) -> str:
+    return f"{HEAD}-node" if name == HEAD else name

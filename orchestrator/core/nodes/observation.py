@@ -2,61 +2,125 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from orchestrator.core.model import Node, NodeState, Wish
+from orchestrator.core.nodes.names import HEAD
 from orchestrator.core.nodes.records import CLOUD, DAY, Cordon, NodeChange, NodeReason, NodeRecord, ServerCondition
+from orchestrator.core.nodes.renaming import find_former, inherit
 from workers.contract.health import HealthAction, HealthReport
+from workers.contract.names import short_id
 
 OLD_IDS = 3  # kept per node, because an incident may arrive after its node has restarted
+OVERLAP_S = 90.0  # with its default settings, Ray may list a dead node as alive for over a minute
 WITHDRAWN_S = 60.0  # after its deadline; until then, a new monitor may just not have seen the notice yet
 FORGET_S = DAY  # a lost node without a cordon is listed this long
 
 
-def observe(records: Mapping[str, NodeRecord], nodes: Iterable[Node], now: float) -> dict[str, NodeChange]:
-    """Begin a change for each known or new node, with what Ray lists under its name."""
+def observe(records: Mapping[str, NodeRecord], nodes: Sequence[Node], now: float) -> dict[str, NodeChange]:
+    """Begin a change for each known or new machine, and for the head, with what Ray lists under its name."""
+    former = find_former(records, nodes)
+    replaced = {record.name for found in former.values() for record in found}
+    known = {name: record for name, record in records.items() if name not in replaced}
+    known |= {name: inherit(name, found) for name, found in former.items()}
     listed: dict[str, list[Node]] = {}
     for node in nodes:
-        listed.setdefault(node.name, []).append(node)
+        if _is_recorded(node, known.get(node.name)):
+            listed.setdefault(node.name, []).append(node)
     # If all ids are new, Ray itself has restarted, so we blame no node.
-    same_cluster = any(name in records and node.id in records[name].ids for name, found in listed.items() for node in found)
+    same_cluster = any(name in known and node.id in known[name].ids for name, found in listed.items() for node in found)
     changes = {}
-    for name in sorted(records.keys() | listed.keys()):
-        changes[name] = NodeChange(records.get(name) or NodeRecord(name, listed[name][0], now), now)
-        _see(changes[name], listed.get(name, ()), same_cluster)
+    for name in sorted(known.keys() | listed.keys()):
+        change = changes[name] = NodeChange(known.get(name) or NodeRecord(name, listed[name][0], now), now)
+        change.former = former.get(name, ())
+        _see(change, listed.get(name, ()), same_cluster)
     return changes
 
 
+def _is_recorded(node: Node, record: NodeRecord | None) -> bool:
+    """Ray lists no resources for a dead node, so only its record shows that it was a worker."""
+    if not node.is_server or node.name == HEAD:
+        return True
+    return node.state is NodeState.UNREACHABLE and record is not None and node.id in record.ids
+
+
 def _see(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None:
-    old, now = change.record, change.now
-    node = max(listed, key=lambda n: (n.state is NodeState.READY, n.cpus > 0, n.id == old.seen.id), default=None)
-    if node is None or node.state is NodeState.UNREACHABLE:
-        seen = replace(old.seen, state=NodeState.UNREACHABLE, free_cpus=0, free_gpus=0, free_memory_gb=0)
-    else:
-        seen = node
-    ids = (*old.ids, *(n.id for n in listed if n.id not in old.ids))
-    change.set(seen=seen, ids=ids[-len(listed) - OLD_IDS :])
-    was_there = bool(old.ids) and old.reachable
-    still_there = was_there and any(n.id == old.seen.id and n.state is NodeState.READY for n in listed)
-    if still_there:
+    old = change.record
+    living = {node.id: node for node in listed if node.state is NodeState.READY}
+    before = old.workers if old.ids and old.reachable else ()
+    if new_ids := [node.id for node in listed if node.id not in old.ids]:
+        ids = sorted((*old.ids, *new_ids), key=living.__contains__)
+        change.set(ids=tuple(ids[-len(listed) - OLD_IDS :]))
+    if any(worker.id in living for worker in before):
+        _follow_workers(change, before, living)
         return
+    _set_workers(change, list(living.values()))
     change.set(notice=None)  # that machine is gone, and the next one of its name is welcome
-    if was_there and same_cluster:
-        change.set(losses=(*old.losses, now))
-        change.log(NodeReason.LOST, "it restarted" if change.record.reachable else "it left the cluster")
-    if change.record.reachable:
-        change.set(seen_since=now)
-        change.set_condition(ServerCondition.UNREACHABLE, None)
-        change.log(NodeReason.JOINED, f"it joined the cluster from {seen.address}")
-    elif was_there or not old.ids:
-        why = "; ".join(node.conditions) if node else "Ray no longer lists it"
+    if old.ids and not living and not before:  # it is still lost
+        return
+    change.set(seen_since=change.now, found=tuple(one for one in old.found if one.type != ServerCondition.UNREACHABLE))
+    if change.record.seen.is_server:
+        return
+    if before and same_cluster:
+        change.set(losses=(*old.losses, change.now))
+        change.log(NodeReason.LOST, "it restarted" if living else "it left the cluster")
+    if living:
+        change.log(NodeReason.JOINED, f"it joined the cluster from {change.record.seen.address}")
+    else:
+        last = max(listed, key=lambda node: node.id == old.seen.id, default=None)
+        why = "; ".join(last.conditions) if last else "Ray no longer lists it"
         remedy = "Check its power and network, and start its Ray worker again."
-        change.set(seen_since=now)
-        change.set_condition(
-            ServerCondition.UNREACHABLE,
-            ServerCondition.UNREACHABLE.condition(HealthAction.WARN, "NodeLost", "It left the cluster.", remedy, now, why),
-        )
+        lost = ServerCondition.UNREACHABLE.condition(HealthAction.WARN, "NodeLost", "It left the cluster.", remedy, change.now, why)
+        change.set_condition(ServerCondition.UNREACHABLE, lost)
+
+
+def _set_workers(change: NodeChange, workers: Sequence[Node]) -> None:
+    if not workers:
+        change.set(seen=replace(change.record.seen, state=NodeState.UNREACHABLE, free_cpus=0, free_gpus=0, free_memory_gb=0, siblings=()))
+    else:
+        change.set(seen=replace(workers[-1], siblings=tuple(workers[:-1])) if len(workers) > 1 else workers[0])
+
+
+def _follow_workers(change: NodeChange, before: Sequence[Node], living: Mapping[str, Node]) -> None:
+    """Note which workers have joined or left a machine that has stayed in the cluster."""
+    known = {worker.id for worker in before}
+    workers = {old.id: _keep_overlap(old, living[old.id], change.now) for old in before if old.id in living}
+    workers |= {node.id: _add_worker(change, node) for node in living.values() if node.id not in known}
+    successors = set()
+    for gone in (worker for worker in before if worker.id not in living):
+        successor = next((node for node in workers.values() if (node.overlaps_since or 0.0) > (gone.overlaps_since or 0.0)), None)
+        if successor is None:
+            _miss_worker(change, gone)
+        else:
+            workers[successor.id] = replace(successor, overlaps_since=None)
+            successors.add(successor.id)
+            change.log(NodeReason.LOST, f"its worker at {gone.address} left the cluster, and a newer one runs at {successor.address}")
+    if successors == workers.keys():  # the machine was back before Ray noticed its loss
+        change.set(notice=None, losses=(*change.record.losses, change.now))
+    _set_workers(change, list(workers.values()))
+
+
+def _keep_overlap(old: Node, node: Node, now: float) -> Node:
+    is_recent = old.overlaps_since is not None and now - old.overlaps_since < OVERLAP_S
+    return replace(node, overlaps_since=old.overlaps_since) if is_recent else node
+
+
+def _add_worker(change: NodeChange, node: Node) -> Node:
+    change.set(seen_since=change.now)
+    change.log(NodeReason.JOINED, f"a worker joined the cluster from {node.address}")
+    missing = next((one for one in change.record.found if one.type == ServerCondition.UNREACHABLE), None)
+    if missing is None:
+        return replace(node, overlaps_since=change.now)
+    change.set_condition(ServerCondition.UNREACHABLE, None, missing.subject)
+    return node
+
+
+def _miss_worker(change: NodeChange, gone: Node) -> None:
+    message, remedy = f"Its worker at {gone.address} left the cluster.", "Start that worker again, unless you removed it on purpose."
+    lost = ServerCondition.UNREACHABLE.condition(HealthAction.WARN, "NodeLost", message, remedy, change.now)
+    change.set_condition(ServerCondition.UNREACHABLE, lost, f"worker {short_id(gone.id)}")
+    change.log(NodeReason.LOST, f"only its worker at {gone.address} left the cluster")
 
 
 def learn(change: NodeChange, report: HealthReport) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from orchestrator.core.model import Job, Node, Wish
+from orchestrator.core.model import Job, Node, NodeState, Wish
 from orchestrator.core.nodes import checks, suspects
 from orchestrator.core.nodes.advice import BREAKER_TRIPPED, NO_NODE_LEFT
 from orchestrator.core.nodes.observation import forgotten, learn, observe
@@ -92,7 +92,7 @@ def plan_nodes(world: NodeWorld, now: float) -> NodePlan:
     tripped = _cordon_all(changes.values(), world.alarms, needed, now)
     for name, change in changes.items():
         checks.request(change, world.reports.get(name), strikes[name], name in busy, name in needed)
-    listed = {node.name for node in world.nodes}
+    listed = {node.name for node in world.nodes if not (node.is_server and node.state is NodeState.READY)}
     forget = [c.record for name, c in changes.items() if name not in listed and not c.changed and forgotten(c.record, now)]
     alarms, events = _alarms([change.record for change in changes.values()], world.alarms, tripped, now)
     return NodePlan([change for change in changes.values() if change.changed], forget, alarms, events)

@@ -1,10 +1,11 @@
 """What KeepStep stores about a node. PURE values. Times are Unix seconds.
 
-Records are keyed by the node's name, because Ray gives a node a new id at each start. Ray nodes that share a name share a record.
+Records are keyed by the node's name, because Ray gives a node a new id at each start. The workers of one machine share a record.
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any
@@ -137,7 +138,7 @@ class NodeRecord:
     """People own ``manual`` and KeepStep owns ``automatic``, so a node that heals does not lose an operator's cordon."""
 
     name: str
-    seen: Node  # as Ray last listed it
+    seen: Node  # its newest worker, as Ray last listed it
     seen_since: float  # when it joined or was lost
     version: int = 0  # detects conflicts; 0: not saved yet
     ids: tuple[str, ...] = ()  # its recent Ray ids, by which incidents and attempts name it
@@ -158,6 +159,15 @@ class NodeRecord:
     pending_clear: PendingClear | None = None
     last_check: Check | None = None
     checks_since_pass: int = 0  # checks in a row that it did not pass
+
+    @property
+    def workers(self) -> tuple[Node, ...]:
+        """The machine's living workers, oldest first, or else its last one."""
+        return (*self.seen.siblings, self.seen)
+
+    def is_held(self, busy: Collection[str]) -> bool:
+        """``busy``: Ray ids of the nodes that jobs hold."""
+        return any(worker.id in busy for worker in self.workers)
 
     @property
     def cordons(self) -> list[Cordon]:
@@ -227,10 +237,11 @@ class NodeChange:
         self.before = self.record = record
         self.now, self.actor = now, actor
         self.events: list[NodeEvent] = []
+        self.former: tuple[NodeRecord, ...] = ()  # records under other names that this one replaces
 
     @property
     def changed(self) -> bool:
-        return bool(self.events) or self.record is not self.before
+        return bool(self.events or self.former) or self.record is not self.before
 
     def set(self, **fields: Any) -> None:
         if any(getattr(self.record, name) != value for name, value in fields.items()):

@@ -10,6 +10,7 @@ from itertools import islice
 from orchestrator.core.model import Job, Node, NodeState, Wish, World
 from orchestrator.core.nodes.checks import awaits_first_check, jobs_wait
 from orchestrator.core.nodes.records import NodeRecord
+from orchestrator.core.nodes.renaming import find_former, inherit
 from orchestrator.core.nodes.suspects import FLAPS, barred_projects
 from orchestrator.core.resources import Need, holds, need_per_node, room
 from orchestrator.core.scheduling.answers import Placement, Waiting
@@ -22,33 +23,34 @@ def apply_cordons(world: World, records: Mapping[str, NodeRecord], now: float, m
     """Return ``world`` with the wishes and checks in ``records``. ``monitored``: new nodes will get a check."""
     if world.nodes is None:
         return world
-    known = [(node, records.get(node.name)) for node in world.nodes]
+    renamed = {name: inherit(name, former) for name, former in find_former(records, world.nodes).items()}  # if that is not saved yet
+    known = [(node, records.get(node.name) or renamed.get(node.name)) for node in world.nodes]
     nodes = tuple(replace(node, wish=record.wish, deadline=record.deadline) if record and record.cordon else node for node, record in known)
     in_check = frozenset(node.id for node, r in known if r and (jobs_wait(r, now) or (monitored and awaits_first_check(r, now))))
     sick = {node.id: r.automatic.reason for node, r in known if r and r.automatic and r.automatic.wish is Wish.DRAINING}
     barred: dict[str, set[str]] = {}
     for record in records.values():
         for project in barred_projects(record, now):
-            barred.setdefault(project, set()).add(record.seen.id)
+            barred.setdefault(project, set()).update(worker.id for worker in record.workers)
     return replace(world, nodes=nodes, in_check=in_check, sick=sick, barred=barred)
 
 
 def find_needed(records: Collection[NodeRecord], jobs: Iterable[Job]) -> set[str]:
     """Return the names of flapping or automatically cordoned nodes without which a job lacks nodes, or has none to fall back on."""
     usable = [record for record in records if record.is_worker and record.manual is None and record.notice is None]
-    doubtful = {record.name: record.seen for record in usable if record.automatic or len(record.losses) >= FLAPS}
+    doubtful = {record.name: record.workers for record in usable if record.automatic or len(record.losses) >= FLAPS}
     needed: set[str] = set()
     if not doubtful:
         return needed
     wanted = (job.spec.resources for job in jobs if job.desired is Desired.RUN)
     for need, fewest, most in {(need_per_node(one), one.min_nodes or one.nodes, one.nodes) for one in wanted}:
-        fitting = {name for name, node in doubtful.items() if _suits(node, need)}
-        if fitting <= needed:
+        fitting = [name for name, workers in doubtful.items() for node in workers if _suits(node, need)]
+        if needed.issuperset(fitting):
             continue
-        others = (record for record in usable if record.name not in doubtful and _suits(record.seen, need))
+        others = (node for record in usable if record.name not in doubtful for node in record.workers if _suits(node, need))
         sound = len(list(islice(others, most + 1)))  # counting all would take most of a pass
         if sound <= most and fewest <= sound + len(fitting):
-            needed |= fitting
+            needed.update(fitting)
     return needed
 
 
@@ -80,5 +82,6 @@ def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Jo
 
 
 def _listed(nodes: Sequence[Node], state: str) -> str:
-    names = ", ".join(node.name for node in nodes[:NAMED]) + (f" and {len(nodes) - NAMED} more" if len(nodes) > NAMED else "")
-    return "" if not nodes else f"node {names} is {state}; " if len(nodes) == 1 else f"nodes {names} are {state}; "
+    machines = list(dict.fromkeys(node.name for node in nodes))
+    names = ", ".join(machines[:NAMED]) + (f" and {len(machines) - NAMED} more" if len(machines) > NAMED else "")
+    return "" if not nodes else f"node {names} is {state}; " if len(machines) == 1 else f"nodes {names} are {state}; "

@@ -83,6 +83,7 @@ class Request(Contender):
     spares: int = 0  # it will ask for these later
     avoided: frozenset[str] = frozenset()  # nodes to choose last
     preferred: frozenset[str] = frozenset()  # nodes to choose first
+    machines: tuple[str, ...] = ()  # the name of each node that it keeps
     longest_run_s: float = math.inf  # it then ends for certain
     claim: Claim | None = None
     replaces: bool = False  # it needs them in place of lost or draining nodes

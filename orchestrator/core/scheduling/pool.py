@@ -40,6 +40,8 @@ class Pool:
     def __init__(self, nodes: Sequence[NodeRoom]) -> None:
         self.nodes = sorted(nodes, key=lambda node: node.id)
         self._columns = {node.id: column for column, node in enumerate(self.nodes)}
+        names = [node.name for node in nodes if node.name]
+        self._has_siblings = len(set(names)) < len(names)  # some machine has several workers
         self._rows = scarcest_first({name for node in nodes for name in node.total})
         self._total = self._table([node.total for node in self.nodes])
         self._free = self._table([node.free for node in self.nodes])
@@ -84,13 +86,18 @@ class Pool:
         spares: int = 0,
         among: Mask | None = None,
         preferred: Collection[str] = (),
+        machines: Collection[str] = (),
     ) -> list[str] | None:
         """Reserve room on ``count`` nodes of one domain and return their ids, or None if too few have room.
 
         Prefers the nodes with the least room left (best fit), then lower ids. Chooses ``avoided`` nodes last. Prefers a domain that also
-        has room for ``spares``. ``among``: from ``with_room``. ``preferred`` nodes come before the best fit."""
-        by = np.vstack([~self.mask(preferred), self._free]) if preferred else None
+        has room for ``spares``. ``among``: from ``with_room``. ``preferred`` nodes come before the best fit, and so does spreading the job
+        over machines. ``machines``: the name of each node that it already has."""
         fitting = self.with_room(need) if among is None else among
+        first: list[Mask | Numbers] = [~self.mask(preferred)] if preferred else []
+        if self._has_siblings:
+            first.append(self._count_siblings(fitting, np.vstack([self.mask(avoided), *first, self._free]), machines))
+        by = np.vstack([*first, self._free], dtype=np.float64) if first else None
         for selector in need.selector.choices():
             if self.most(fitting, selector) >= count:
                 ids = self._ids(self._choose(fitting, selector, count, self.mask(avoided), 0 if preferred else spares, by))
@@ -183,6 +190,15 @@ class Pool:
         """Return how many nodes have each value of a label."""
         values, numbers = self._numbered((name,))
         return {value: count for (value,), count in zip(values, np.bincount(numbers).tolist(), strict=True) if value}
+
+    def _count_siblings(self, fitting: Mask, by: Table, machines: Collection[str]) -> Numbers:
+        """Return for each fitting node how many nodes of its machine the job would have before it, if it takes them in the order ``by``."""
+        taken, counts, columns = Counter(machines), np.zeros(len(self.nodes), np.intp), np.flatnonzero(fitting)
+        for column in columns[np.lexsort(by[::-1, columns])].tolist():
+            name = self.nodes[column].name
+            counts[column] = taken[name]
+            taken[name] += 1
+        return counts
 
     def _choose(self, fitting: Mask, selector: Selector, count: int, avoided: Mask, spares: int, by: Table | None = None) -> Numbers:
         """Rank the nodes ``by`` their free room, and return those of the domain that first reaches ``count``. One must be that large."""

@@ -26,18 +26,19 @@ class Returning:
         self._kept = {job.id: job.turn.kept for job in world.jobs if job.turn.kept}
         self._keeping = {name for site in self._kept.values() for name in site.nodes}
         self._ready: dict[str, list[str]] = defaultdict(list)  # ids by name
-        for node in world.nodes or ():
-            if node.state is NodeState.READY:
+        ready = [node for node in world.nodes or () if node.state is NodeState.READY]
+        for node in ready:
+            if not node.is_server:
                 self._ready[node.name].append(node.id)
-        self._ready_count = sum(map(len, self._ready.values()))
-        self._keeping_ids = frozenset(self._find_ids(self._keeping))
+        self._ready_count = len(ready)
+        self._keeping_ids = frozenset(node_id for name in self._keeping for node_id in self._ready[name])
 
     def await_nodes(self, queue: Iterable[Job]) -> dict[str, Waiting]:
         """Return the answers for the jobs that would lose steps if they started now."""
         answers = {}
         for job in (job for job in queue if job.id in self._kept):
             site = self._kept[job.id]
-            away = [name for name in site.nodes if not self._ready[name] or not self._world.in_check.isdisjoint(self._ready[name])]
+            away = [name for name, count in Counter(site.nodes).items() if len(set(self._ready[name]) - self._world.in_check) < count]
             limit_s = self._choose_wait(job, site)
             if away and self._is_awaited(site, limit_s):
                 text = f"waiting up to {limit_s:.0f} s for these nodes, because they have its newest snapshots: {_list_names(away)}"
@@ -69,8 +70,10 @@ class Returning:
     def arrange(self, job_id: str, placement: Placement) -> Placement:
         """Give each node the ranks whose snapshots it has. Say if the job gets less memory because of another one's."""
         own = self._kept[job_id].nodes if job_id in self._kept else ()
-        by_name = {place.name: place for place in reversed(placement.nodes)}
-        fixed = {index: by_name.pop(name) for index, name in enumerate(own[: len(placement.nodes)]) if name in by_name}
+        by_name = defaultdict(list)
+        for place in reversed(placement.nodes):
+            by_name[place.name].append(place)
+        fixed = {index: by_name[name].pop() for index, name in enumerate(own[: len(placement.nodes)]) if by_name[name]}
         taken = set(fixed.values())
         others = (place for place in placement.nodes if place not in taken)
         nodes = tuple(replace(fixed.get(index) or next(others), index=index) for index in range(len(placement.nodes)))

@@ -228,7 +228,7 @@ class _Pass:
         count = min(bid.nodes, self.pool.most(among, bid.need.selector))
         if count < request.fewest:
             return False
-        nodes = self.pool.take(bid.need, count, request.avoided, request.spares, among, request.preferred) or []
+        nodes = self.pool.take(bid.need, count, request.avoided, request.spares, among, request.preferred, request.machines) or []
         self.result.placed[request.id] = nodes
         self._count(request, tuple(nodes))
         return True

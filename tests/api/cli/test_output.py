@@ -63,7 +63,7 @@ def test_get_says_what_a_failure_would_cost(server: Running) -> None:
     shown = facts(job.id)
     assert shown["if a rank fails"] == "repeats 1 step (about 4 s), and resumes from memory"
     assert shown["if a node fails"] == "repeats 100 steps (about 6 min), and resumes from the newest checkpoint"
-    assert Client().get(job.id)["node_loss"] == {"steps": 100, "seconds": pytest.approx(360), "source": "storage"}
+    assert Client().get(job.id)["node_loss"] == {"steps": 100, "seconds": pytest.approx(360), "source": "storage", "shares_machine": False}
 
 
 def test_get_does_not_take_old_rank_reports_for_a_stall(server: Running) -> None:

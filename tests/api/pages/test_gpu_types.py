@@ -124,7 +124,8 @@ def test_a_dead_gpu_is_not_free_and_the_head_is_not_counted(server: Running, clu
     assert "0/4 (1 faulty)" in keepstep("nodes").stdout
     page = visitor.get("/nodes").text
     assert "1 of 2 nodes needs you" in page
-    assert "The head and 1 node are fine" in page
+    assert "1 node is fine" in page
+    assert "/nodes/head" not in page
 
 
 def test_each_job_of_a_comparison_gets_its_own_defaults(server: Running, cluster: SimCluster) -> None:

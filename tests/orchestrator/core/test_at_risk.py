@@ -32,4 +32,4 @@ TWO_S = Pace(Progress(10, 20), Progress(10, 20))
 def test_losses(nodes: list[SafeSteps | None], checkpoint: int | None, expected: list[tuple[int, float, str]]) -> None:
     view = seen(ranks=tuple(rank(number, safe=safe) for number, safe in enumerate(nodes)), step=40, checkpoint_step=checkpoint)
     running = decide_job(job(JobState.RUNNING, attempt=1, started_at=NOW - 80, pace=TWO_S), attempt(), view, False, NOW, ROOTS).job
-    assert [*map(astuple, at_risk(running) or ())] == expected
+    assert [*map(astuple, at_risk(running) or ())] == [(*loss, False) for loss in expected]

@@ -196,7 +196,7 @@ def test_a_lost_node_is_forgotten_after_a_day_unless_it_is_cordoned(cordoned: bo
     assert ("n0" in fleet.records) == cordoned
 
 
-def test_a_head_and_a_worker_of_one_name_share_a_record() -> None:
+def test_a_server_process_leaves_the_record_of_its_machine_alone() -> None:
     fleet = Fleet()
     fleet.nodes["head"] = replace(node("head", cpus=0), name="n0")
     fleet.look()

@@ -1,0 +1,43 @@
+"""Finds the records that a machine had before it got its host's name. PURE.
+
+Release 0.2 named a node by its address. The built-in cluster calls its node local-1 until other machines can join.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from orchestrator.core.model import Node, NodeState
+from orchestrator.core.nodes.records import NodeRecord
+
+BUILT_IN = "local-1"
+LOOPBACK = "127.0.0.1"
+
+
+def find_former(records: Mapping[str, NodeRecord], nodes: Sequence[Node]) -> dict[str, tuple[NodeRecord, ...]]:
+    """Return the earlier records for each name that has none yet, cordoned ones first."""
+    living = [node for node in nodes if node.state is NodeState.READY]
+    taken = {node.name for node in living if not node.is_server}
+    heads = {node.address for node in living if node.head} - {LOOPBACK}
+    former: dict[str, list[NodeRecord]] = {}
+    for node in living:
+        if node.is_server or node.name in records:
+            continue
+        for name in (node.address, BUILT_IN) if node.address in heads else (node.address,):
+            if name in records and name not in taken:
+                former.setdefault(node.name, []).append(records[name])
+                taken.add(name)
+    return {name: tuple(sorted(found, key=lambda record: record.cordon is None)) for name, found in former.items()}
+
+
+def inherit(name: str, former: Sequence[NodeRecord]) -> NodeRecord:
+    """Return the unsaved record that continues the ``former`` ones under a new name."""
+    return replace(
+        former[0],
+        name=name,
+        version=0,
+        seen=replace(former[0].seen, name=name),
+        manual=next((record.manual for record in former if record.manual), None),
+        automatic=next((record.automatic for record in former if record.automatic), None),
+    )
