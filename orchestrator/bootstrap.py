@@ -59,8 +59,10 @@ from orchestrator.people.storage_quota import StorageQuota
 from orchestrator.people.users import Users
 from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes
 from orchestrator.principal import Principal
+from orchestrator.remembered import load_storage
 from orchestrator.roles import Role
 from orchestrator.settings import Settings, cluster_name, secrets_keys
+from orchestrator.storage_move import adopt_storage
 from orchestrator.use_cases import UseCases
 from workers.checkpoint.confinement import acting_as_job_users
 from workers.system.clock import SteadyClock
@@ -186,13 +188,20 @@ def assemble(
 
 @contextmanager
 def running(
-    settings: Settings, role: Role, nodes: int | None = None, gpus_per_node: int | None = None, port_guards: Sequence[int] = ()
+    settings: Settings,
+    role: Role,
+    nodes: int | None = None,
+    gpus_per_node: int | None = None,
+    port_guards: Sequence[int] = (),
+    *,
+    adopts_storage: bool = False,
+    say: Callable[[str], None] = lambda _: None,
 ) -> Iterator[Control]:
     """Run the parts of a server that belong to ``role`` until the context ends.
 
     UP also upgrades the database, and starts an embedded cluster unless one runs or the settings name another. The embedded cluster keeps
     running afterwards. ``nodes``, ``gpus_per_node``: its size, see ``embedded_cluster.start``. ``port_guards``: see ``EmbeddedCluster``.
-    Raises SettingsError, Unavailable.
+    ``adopts_storage``: see ``adopt_storage``. ``say`` gets a sentence before each long wait. Raises SettingsError, Unavailable.
     """
     if role is not Role.UP:
         _require_shared(settings, role)
@@ -206,7 +215,7 @@ def running(
         if role is Role.UP:
             upgrade_database(settings)
             if settings.ray_address is None:
-                replace_old_cluster(settings)
+                replace_old_cluster(settings, say)
         else:
             require_schema(settings)
         engine = open_engine(settings.database_url)
@@ -214,7 +223,10 @@ def running(
         leases = SqlLeases(engine)
         _refuse_foreign(leases.lease(), place)
         store, wake = SqlStore(engine), threading.Event()
-        require_home(store, settings.storage)
+        if adopts_storage or settings.cluster_host or load_storage(settings.state_dir):
+            adopt_storage(settings, store, say)
+        else:
+            require_home(store, settings.storage)
         stack.enter_context(acting_as_job_users(JobUsers(store.projects).find))
         home: ClusterProvider = (
             Existing(settings.ray_address)

@@ -15,11 +15,13 @@ from orchestrator import remembered
 from orchestrator.core.access import User
 from orchestrator.core.group_spec import roots
 from orchestrator.core.lease import LEASE_S, Lease, foreign
+from orchestrator.core.lifecycle import has_no_ranks_left
 from orchestrator.core.model import Job
 from orchestrator.core.projects import Project
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.loop import takedown
 from orchestrator.settings import Settings, cluster_name, embedded_name
+from workers.policy.lost_nodes import RANKS_END_S
 from workers.system.clock import SteadyClock
 
 if TYPE_CHECKING:
@@ -143,6 +145,7 @@ def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None
     from orchestrator.adapters.db.store import SqlStore
     from orchestrator.adapters.ray import embedded_cluster
 
+    is_joinable = bool(remembered.load_host(settings.state_dir))
     alive = embedded_cluster.find(settings.state_dir) is not None
     if not alive and not embedded_cluster.stop(settings.state_dir):
         return False, []
@@ -161,11 +164,21 @@ def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None
         embedded_cluster.stop(settings.state_dir)
         if lease is not None:
             with suppress(Unavailable):  # then only a server with this state folder can take over
+                if is_joinable:
+                    _outwait_ranks(SqlStore(engine), say)
                 leases.release(lease.fence, cluster_gone=True)
     return True, jobs
 
 
-def replace_old_cluster(settings: Settings) -> None:
+def _outwait_ranks(store: SqlStore, say: Callable[[str], None]) -> None:
+    """Wait until ranks on joined machines have ended with their coordinators. The next cluster may know nothing of those machines."""
+    jobs, attempts = store.open_jobs()
+    if not all(has_no_ranks_left(job, attempts[job.id]) for job in jobs if job.id in attempts):
+        say(f"waiting {RANKS_END_S:g} s, until the ranks on other machines have ended ...")
+        time.sleep(RANKS_END_S)
+
+
+def replace_old_cluster(settings: Settings, say: Callable[[str], None]) -> None:
     """End an embedded cluster that has another version or address than this server needs. Raises SettingsError, Unavailable."""
     from orchestrator.adapters.ray import embedded_cluster
     from orchestrator.adapters.ray.cluster_network import resolve_host
@@ -179,19 +192,19 @@ def replace_old_cluster(settings: Settings) -> None:
     if (cluster := embedded_cluster.find(settings.state_dir)) is None:
         return
     if cluster.version != embedded_cluster.own_version():
-        save_and_end_cluster(settings, "runs another version of KeepStep", "`keepstep down` of the old version")
+        save_and_end_cluster(settings, "runs another version of KeepStep", say, "`keepstep down` of the old version")
     elif cluster.host != address:
-        save_and_end_cluster(settings, f"must restart to listen at {settings.host}")
+        save_and_end_cluster(settings, f"must restart to listen at {settings.host}", say)
 
 
-def save_and_end_cluster(settings: Settings, why: str, other_way: str = "`keepstep down`") -> None:
+def save_and_end_cluster(settings: Settings, why: str, say: Callable[[str], None], other_way: str = "`keepstep down`") -> None:
     """End the running embedded cluster, but only if all its jobs have saved their state. Raises SettingsError, Unavailable."""
     log.warning("the built-in cluster %s; its jobs save their state and continue in a new one", why)
     with database(settings.database_url) as engine:
-        if (problem := _save_all(settings, engine, lambda _: None)[1]) is not None:
+        if (problem := _save_all(settings, engine, say)[1]) is not None:
             remedy = f"try again, use {other_way}, or accept lost steps with `keepstep down --force`"
             raise SettingsError(f"the built-in cluster {why}, and its jobs are not saved: {problem}; {remedy}")
-    end_cluster(settings, say=lambda _: None)
+    end_cluster(settings, say=say)
 
 
 def save_jobs(settings: Settings, say: Callable[[str], None]) -> list[Job]:

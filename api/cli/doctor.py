@@ -27,6 +27,7 @@ from keepstep.client.transport import trusted
 from keepstep.frameworks.registry import BASES, one_of
 from orchestrator import maintenance, state_folder
 from orchestrator.adapters.ray import embedded_cluster, tls
+from orchestrator.adapters.ray.cluster_network import resolve_host
 from orchestrator.adapters.ray.existing import check_reachable
 from orchestrator.adapters.ray.version_check import find_version_mismatch
 from orchestrator.adapters.storage import access
@@ -131,6 +132,8 @@ def _cluster(settings: Settings) -> str:
             return "no embedded cluster is running; `keepstep up` starts one"
         if opened := [str(folder) for folder in embedded_cluster.folders(cluster) if folder.exists() and is_open(folder)]:
             raise Problem(f"other users can open {', '.join(opened)}", f"run `chmod 700 {' '.join(opened)}`")
+        if cluster.host:
+            return f"embedded, open to other machines at {cluster.address}"
         return f"embedded, {cluster.nodes} nodes at {cluster.address}"
     try:
         check_reachable(address)
@@ -214,6 +217,8 @@ def _server(settings: Settings) -> str:
 
 
 def _port(settings: Settings) -> str:
+    if settings.cluster_host:
+        resolve_host(settings.cluster_host)
     with socket.socket(socket.AF_INET6 if ":" in settings.host else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

@@ -74,7 +74,16 @@ class Server(uvicorn.Server):
         return nullcontext()
 
 
-def serve(settings: Settings, role: Role, ready: Callable[[str], None], nodes: int | None = None, gpus_per_node: int | None = None) -> None:
+def serve(
+    settings: Settings,
+    role: Role,
+    ready: Callable[[str], None],
+    nodes: int | None = None,
+    gpus_per_node: int | None = None,
+    *,
+    adopts_storage: bool = False,
+    say: Callable[[str], None] = log.info,
+) -> None:
     """Run a server until a signal arrives. Calls ``ready`` with its address. For other arguments and errors see ``bootstrap.running``."""
     prepare_state_dir(settings.state_dir)
     servers: list[Server] = []
@@ -92,7 +101,9 @@ def serve(settings: Settings, role: Role, ready: Callable[[str], None], nodes: i
             _warn_if_open(listener)
         token = access_token(settings)
         address = _address(settings.host, listener, "https" if tls else "http")
-        control = stack.enter_context(bootstrap.running(settings, role, nodes, gpus_per_node, guards))
+        control = stack.enter_context(
+            bootstrap.running(settings, role, nodes, gpus_per_node, guards, adopts_storage=adopts_storage, say=say)
+        )
 
         def announce() -> None:
             stack.enter_context(

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import tempfile
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -85,18 +86,18 @@ class Found(NamedTuple):
     certificate: str = ""
 
 
-def store_login(folder: Path, address: str, token: str) -> None:
+def store_login(folder: Path, address: str, token: str, certificate: str = "") -> None:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     descriptor, fresh = tempfile.mkstemp(prefix=LOGIN_FILE, dir=folder)  # only its owner can read it
     with os.fdopen(descriptor, "w") as file:
-        json.dump({"address": address, "token": token}, file)
+        json.dump({"address": address, "token": token} | ({"certificate": certificate} if certificate else {}), file)
     Path(fresh).replace(folder / LOGIN_FILE)
 
 
 def _stored_login(folder: Path) -> Found | None:
     try:
         values = json.loads((folder / LOGIN_FILE).read_text())
-        return Found(str(values["address"]), str(values["token"]))
+        return Found(str(values["address"]), str(values["token"]), str(values.get("certificate", "")))
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (ValueError, KeyError, TypeError) as error:
@@ -112,9 +113,9 @@ def find(state_dir: Path | str | None = None, address: str | None = None, token:
     address, token = (address or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/"), token or os.environ.get("KEEPSTEP_TOKEN")
     wanted = _place(address) if address else None
     if address and token:
-        return Found(address, token)
+        return Found(address, token, find_certificate(folder, address))
     if (login := _stored_login(folder)) is not None and wanted in (None, _place(login.address)):
-        return Found(login.address, token or login.token)
+        return Found(login.address, token or login.token, find_certificate(folder, login.address))
     known = record(folder)
     if wanted and not _is_own(wanted, known):
         raise SettingsError(
@@ -129,6 +130,16 @@ def find(state_dir: Path | str | None = None, address: str | None = None, token:
     return Found(
         known.address, token, known.certificate
     )  # not KEEPSTEP_SERVER: at another name of this machine, another program may listen
+
+
+def find_certificate(folder: Path, address: str) -> str:
+    """Return the path of the certificate that the state folder's own server or its login has for ``address``; empty: none."""
+    for read in (record, _stored_login):
+        with suppress(OSError, SettingsError):  # a client that has an address and a token needs no state folder
+            known = read(folder)
+            if known and known.certificate and _place(known.address) == _place(address):
+                return known.certificate
+    return ""
 
 
 def _is_own(place: tuple[str, str, int], known: ServerRecord | None) -> bool:

@@ -41,12 +41,14 @@ class StreamEvent:
 
 
 def trusted(address: str, certificate: str = "") -> ssl.SSLContext:
-    """Return whom to trust at ``address``. ``certificate``: that of a server on this machine, whatever its names. Raises OSError."""
+    """Return whom to trust at ``address``. ``certificate``: the server's own, whatever its names. Raises OSError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # it trusts no one yet
     if certificate:
         context.check_hostname = False
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        context.load_verify_locations(cadata=Path(certificate).read_text().partition(PEM_END)[0] + PEM_END)  # without its issuers
+        context.load_verify_locations(
+            cadata=Path(certificate).read_text("ascii", "ignore").partition(PEM_END)[0] + PEM_END
+        )  # without its issuers
         return context
     # Plain HTTP needs no certificates, which are slow to load.
     return context if address.startswith("http:") and urlsplit(address).hostname in LOOPBACK else httpx.create_ssl_context()
@@ -58,7 +60,7 @@ class Transport:
 
     def __init__(self, address: str, token: str, certificate: str = "", reason: str = "") -> None:
         self.address = address
-        local = urlsplit(address).hostname in LOOPBACK  # a proxy from the environment could not reach it
+        local = bool(certificate) or urlsplit(address).hostname in LOOPBACK  # a proxy from the environment may not reach it
         self._proxies = [] if local else _set(PROXIES)
         try:
             self._http = httpx.Client(
@@ -69,6 +71,8 @@ class Transport:
                 verify=trusted(address, certificate),
             )
         except OSError as error:  # of the certificates
+            if certificate:
+                raise SettingsError(f"{certificate} is not a readable PEM certificate ({error}); copy it from the server again") from error
             names = ", ".join(_set(CERTIFICATES)) or "certificates"
             raise SettingsError(f"{names}: cannot be read as certificates in PEM format ({error}); correct or unset it") from error
         except (httpx.InvalidURL, ValueError, ImportError) as error:
@@ -206,7 +210,10 @@ class Transport:
         except httpx.RequestError as error:  # of the line, or of an answer that cannot be decoded
             refused = isinstance(error, httpx.ConnectError)
             if "CERTIFICATE_VERIFY_FAILED" in str(error):
-                remedy = "if your own authority signed it, set SSL_CERT_FILE to that authority's certificate"
+                remedy = (
+                    "if your own authority signed it, set SSL_CERT_FILE to that authority's certificate. If the server made it, "
+                    "copy server.crt from its state folder, and run `keepstep login URL --certificate server.crt`"
+                )
                 raise SettingsError(f"the certificate of {self.address} is not trusted ({error}); {remedy}") from error
             through = f" through the proxy that {' or '.join(self._proxies)} names" if self._proxies else ""
             raise ServerDown(f"the server at {self.address} does not answer{through} ({error})", nothing_listens=refused) from error

@@ -137,6 +137,17 @@ def taken_down(job: Job, attempt: Attempt | None, now: float) -> JobStep | None:
     return d.step()
 
 
+def has_no_ranks_left(job: Job, attempt: Attempt) -> bool:
+    """Return whether the attempt is over, and each of its nodes has reported the end of its ranks."""
+    if attempt.state is AttemptState.ENDED or attempt.outcome is Outcome.SUCCEEDED:
+        return True
+    if attempt.outcome is not Outcome.STOPPED:
+        return False
+    reporting = {rank.node_index for rank in attempt.ranks}
+    training = min(job.spec.resources.nodes, len(attempt.nodes))  # it may have spares, or have shrunk
+    return len(reporting) >= training and all(rank.ended_at is not None for rank in attempt.ranks)
+
+
 def _reachability(d: JobDecision, presence: Presence) -> str | None:
     """Record since when the group has not answered. Return that as text, or None for short silences."""
     if presence is Presence.PRESENT or (d.attempt.state is AttemptState.PLANNED and presence is not Presence.UNKNOWN):
@@ -403,6 +414,8 @@ def _removing(d: JobDecision, view: GroupView, removed: bool, problem: str | Non
     job, attempt = d.job, d.attempt
     unsettled = attempt.outcome not in (Outcome.SUCCEEDED, Outcome.FAILED)
     out_of_reach = view.presence is Presence.ABSENT and view.absence is not None and view.absence.out_of_reach
+    if attempt.reason == Reason.TAKEN_DOWN and has_no_ranks_left(job, attempt):
+        out_of_reach = False
     cancelled_late = job.desired is Desired.CANCEL and unsettled and not job.state.final and job.state is not JobState.CANCELLING
     if cancelled_late:
         d.job_is(JobState.CANCELLING, Reason.CANCEL_REQUESTED, "cancel requested; removing its resources")

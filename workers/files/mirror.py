@@ -77,6 +77,12 @@ class Mirror:
         with self._locked() as state:
             self._pull(state, tick, tops)
 
+    def export(self, since_ns: int) -> None:
+        """Copy what a job has written on a disk since ``since_ns``, so that it can continue in the object store. Changes nothing here."""
+        written = {path: info for path, info in self._scan()[0].items() if info.st_ctime_ns >= since_ns}
+        versions = {path: self._upload(path, info, NEVER, whole=True, tick=lambda: None) for path, info in written.items()}
+        files_folder(self._url).write(_State().name, [Index(NEVER, versions).dumps()])
+
     def _push(self, state: _State, generation: Generation, tick: Tick, writing: Writing, killed: bool) -> list[str]:
         found, closed = self._scan()
         changed = {path: info for path, info in found.items() if stamp(info) != state.stamps.get(path)}

@@ -68,7 +68,7 @@ def up(
     chosen = load_settings(state_dir, port=port, host=host, storage=storage)
     if nodes == 0 and chosen.cluster_host is None:
         raise typer.BadParameter("with 0 nodes, only other machines can train; add `--host ADDRESS`", param_hint="'--nodes'")
-    _serve(chosen, Role.UP, as_json, nodes, gpus_per_node)
+    _serve(chosen, Role.UP, as_json, nodes, gpus_per_node, adopts_storage=storage is not None)
 
 
 def api(port: Port = None, host: Host = None, as_json: AsJson = False, state_dir: StateDir = None) -> None:
@@ -94,7 +94,9 @@ def reconciler(
     _serve(load_settings(state_dir, port=port, host=host), Role.RECONCILER, as_json)
 
 
-def _serve(chosen: Settings, role: Role, as_json: bool, nodes: int | None = None, gpus_per_node: int | None = None) -> None:
+def _serve(
+    chosen: Settings, role: Role, as_json: bool, nodes: int | None = None, gpus_per_node: int | None = None, adopts_storage: bool = False
+) -> None:
     from api.server.serve import Stop, serve
 
     def ready(address: str) -> None:
@@ -107,14 +109,16 @@ def _serve(chosen: Settings, role: Role, as_json: bool, nodes: int | None = None
                 show.line("Open that address in a browser, or run `keepstep open`, which also signs you in.")
             show.line(f"State folder: {chosen.state_dir}\nCtrl-C stops it; jobs keep running.")
         sys.stdout.flush()
+        if obstacle := explain_join_obstacle(chosen):
+            say(obstacle)
 
-    if not as_json:
-        show.remark("starting ...")
+    say = (lambda _: None) if as_json else show.remark
+    say("starting ...")
     slow = threading.Timer(SLOW_START_S, _explain_slow_start)
     slow.daemon = True
     slow.start()
     try:
-        serve(chosen, role, ready, nodes, gpus_per_node)
+        serve(chosen, role, ready, nodes, gpus_per_node, adopts_storage=adopts_storage, say=say)
     except Stop:
         show.remark("\nstopped before the server was ready")
         raise typer.Exit(show.INTERRUPTED) from None
@@ -124,6 +128,18 @@ def _serve(chosen: Settings, role: Role, as_json: bool, nodes: int | None = None
     # Everything is closed. A normal exit waits for all threads, and a thread stuck on unresponsive storage never ends.
     logging.shutdown()
     os._exit(0)
+
+
+def explain_join_obstacle(chosen: Settings) -> str | None:
+    """Return what keeps other machines out, if ``host`` suggests that the user expects them."""
+    if chosen.ray_address is None and chosen.host in ("0.0.0.0", "::"):
+        return f"With {chosen.host}, other machines reach only the API. To let them join, give `--host` this machine's address."
+    if chosen.cluster_host and chosen.storage == chosen.default_storage:
+        return (
+            "The storage is in the state folder, but machines that join need a shared one. "
+            "Restart with `--storage FOLDER_OR_BUCKET`; the files of your jobs come along."
+        )
+    return None
 
 
 def _explain_slow_start() -> None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import re
 import sys
+from contextlib import closing
 from itertools import islice
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -13,8 +15,8 @@ import typer
 from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, Reason, StateDir, connect
 from keepstep.client import finding
-from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
+from keepstep.client.transport import Transport
 
 if TYPE_CHECKING:
     from keepstep.client.answers import ChangedUser, User
@@ -32,6 +34,9 @@ AUDIT_ROWS = 50  # in a table
 def login(
     server: Annotated[str | None, typer.Argument(metavar="URL", help="The server's address. Default: KEEPSTEP_SERVER.")] = None,
     secret: Annotated[str | None, typer.Option("--token", help="Default: ask for it, or read it from standard input.")] = None,
+    certificate: Annotated[
+        Path | None, typer.Option(exists=True, dir_okay=False, help="Trust only this certificate, such as server.crt. Keep the file.")
+    ] = None,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -46,8 +51,11 @@ def login(
     secret = (secret or (typer.prompt("Token", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.readline())).strip()
     if not secret or not secret.isascii() or not secret.isprintable():
         raise BadInput("token: is missing or has invalid characters; paste the whole token that your admin gave you")
-    me = Client(address, secret).me()
-    finding.store_login(finding.state_folder(state_dir), address, secret)
+    known = finding.find(state_dir, address, secret)
+    pinned = str(certificate.absolute()) if certificate else known.certificate
+    with closing(Transport(address, secret, pinned)) as transport:
+        me: User = transport.get("/me")
+    finding.store_login(finding.state_folder(state_dir), address, secret, pinned)
     if as_json:
         show.as_json({**me, "server": address})
     else:

@@ -328,6 +328,7 @@ class SqlStore(JobQueries):
         with writing(self._engine) as connection:
             upsert(connection, META, [{"key": "storage", "value": url}], ("key",))
             if before is not None:
+                before, url = before.rstrip("/"), url.rstrip("/")
                 there = CHECKPOINTS.c.url.startswith(f"{before}/", autoescape=True)
                 connection.execute(update(CHECKPOINTS).where(there).values(url=func.replace(CHECKPOINTS.c.url, f"{before}/", f"{url}/")))
                 old, new = (f'"url":{to_json(f"{place}/").decode()[:-1]}' for place in (before, url))  # the JSON that ``rows`` writes

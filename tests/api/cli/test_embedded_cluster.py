@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from api import server_record
 from keepstep.cli.main import app
 from keepstep.client.errors import SettingsError
-from orchestrator import maintenance
+from orchestrator import maintenance, remembered
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.leases import SqlLeases
 from orchestrator.adapters.db.store import SqlStore
@@ -121,6 +121,24 @@ def test_down_says_nothing_of_jobs_that_run_in_another_cluster(head: list[subpro
     with pytest.raises(SettingsError, match=r"run in the cluster 10\.0\.0\.1:6379; a server for"), running(load(tmp_path), Role.UP):
         pass
     store.close()
+
+
+def test_the_address_stays_until_down_has_outwaited_other_machines(
+    head: list[subprocess.Popen[bytes]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(maintenance, "RANKS_END_S", 0.01)
+    remembered.save_network(tmp_path, remembered.Network("t", 6379, "10.0.0.1"))
+    settings = load(tmp_path)
+    left_running(settings, embedded_name(settings)).close()
+    head[0].kill()
+    head[0].wait()
+    assert settings.cluster_host == "10.0.0.1"
+    assert load(tmp_path, ray_address="other:1").host == "127.0.0.1"
+    with pytest.raises(SettingsError, match="may cut them off"), running(load(tmp_path, host="127.0.0.1"), Role.UP):
+        pass
+    assert "until the ranks on other machines have ended" in CliRunner().invoke(app, ["down", "--state-dir", str(tmp_path)]).output
+    assert load(tmp_path).cluster_host is None
+    assert remembered.load_network(tmp_path) == remembered.Network("t", 6379, "")
 
 
 def test_no_server_starts_while_down_ends_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

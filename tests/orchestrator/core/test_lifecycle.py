@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import Source
+from orchestrator.core.absence import Absence, Missing
 from orchestrator.core.actions import CreateGroup, ReviseGroup
 from orchestrator.core.claims import Turn
 from orchestrator.core.group_spec import group_spec
@@ -252,6 +253,23 @@ def test_a_cluster_that_is_ended_on_purpose_costs_a_job_nothing(before: Job, las
 )
 def test_a_job_that_is_not_running_is_not_taken_down(before: Job, last: Attempt | None) -> None:
     assert taken_down(before, last, NOW) is None
+
+
+@pytest.mark.parametrize(
+    ("outcome", "ends", "reason"),
+    [
+        (Outcome.STOPPED, (NOW, NOW), "Resumed"),
+        (Outcome.STOPPED, (NOW, None), "NotRemoved"),
+        (Outcome.STOPPED, (NOW,), "NotRemoved"),
+        (Outcome.LOST, (NOW, NOW), "NotRemoved"),  # its coordinator may have started new ranks since
+    ],
+)
+def test_after_down_a_job_waits_only_if_old_ranks_may_run(outcome: Outcome, ends: tuple[float | None, ...], reason: str) -> None:
+    ranks = tuple(RankReport(n, n, f"n{n}", 0, 0, 1, RankState.RUNNING, ended_at=at) for n, at in enumerate(ends))
+    last = attempt(A.REMOVING, nodes=(NodePlace(0, "n0"), NodePlace(1, "n1")), ranks=ranks, outcome=outcome, reason="TakenDown")
+    before = replace(running(), state=S.RECOVERING, spec=spec(resources={"nodes": 2}))
+    new_ray = replace(ABSENT, absence=Absence(Missing.RAY))
+    assert decide_job(before, last, new_ray, True, NOW, ROOTS).job.reason == reason
 
 
 def test_a_step_is_what_the_restored_state_has_until_there_is_a_newer_one() -> None:

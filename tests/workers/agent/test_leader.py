@@ -8,14 +8,15 @@ import pytest
 
 from workers.agent import leader as leading
 from workers.agent.leader import Leader
-from workers.system.processes import CLUSTER_MARK
+from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK
 
 
-@pytest.mark.parametrize("embedded", [True, False])
-def test_only_a_node_of_another_machine_can_be_cut_off(monkeypatch: pytest.MonkeyPatch, embedded: bool) -> None:
+@pytest.mark.parametrize("marks", [(), (CLUSTER_MARK,), (CLUSTER_MARK, JOINABLE_MARK)])
+def test_only_a_node_of_another_machine_can_be_cut_off(monkeypatch: pytest.MonkeyPatch, marks: tuple[str, ...]) -> None:
     """Ray confirms nothing: it is busy, or out of reach."""
-    if embedded:
-        monkeypatch.setenv(CLUSTER_MARK, "a cluster")
+    is_alone = marks == (CLUSTER_MARK,)
+    for mark in marks:
+        monkeypatch.setenv(mark, "a cluster")
 
     async def busy(*_: object, limit_s: float) -> None:
         raise TimeoutError
@@ -29,9 +30,9 @@ def test_only_a_node_of_another_machine_can_be_cut_off(monkeypatch: pytest.Monke
         later = leading.seconds_since_boot() + leading.CUT_OFF_S + 1
         monkeypatch.setattr(leading, "seconds_since_boot", lambda: later)
         try:
-            await asyncio.wait_for(leader.lost(), 0.5 if embedded else 20)
+            await asyncio.wait_for(leader.lost(), 0.5 if is_alone else 20)
         except TimeoutError:
             return False
         return True
 
-    assert asyncio.run(run()) is not embedded
+    assert asyncio.run(run()) is not is_alone

@@ -1,0 +1,60 @@
+"""Takes the jobs' files along when ``keepstep up`` leaves the default storage for a shared one.
+
+The marker (see ``adapters.storage.home``) moves last. Until then the old storage is the valid one, and a crash only repeats the copy.
+Afterward, the old one keeps all other files, but no server continues jobs from these outdated copies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from keepstep.client.errors import SettingsError
+from orchestrator import remembered
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.storage.copying import copy_storage
+from orchestrator.adapters.storage.home import MARKS, require_home
+from orchestrator.maintenance import save_and_end_cluster
+from orchestrator.settings import Settings
+from workers.checkpoint.storage import local_path, open_folder
+
+UNCONFIRMED = b"copied\n"  # in the new marker while the old one exists. An empty one means that the user has moved the files
+
+
+def adopt_storage(settings: Settings, store: SqlStore, say: Callable[[str], None]) -> None:
+    """Make ``settings.storage`` the storage of this and all later commands. Raises SettingsError, Unavailable."""
+    if settings.ray_address is None and _leaves_default(settings, store):
+        _move(settings, store.installation(), say)
+    require_home(store, settings.storage)
+    remembered.save_storage(settings.state_dir, "" if settings.storage == settings.default_storage else settings.storage)
+
+
+def _leaves_default(settings: Settings, store: SqlStore) -> bool:
+    old, installation = settings.default_storage, store.installation()
+    if settings.storage == old or store.storage() != old or not Path(old, MARKS, installation).exists():
+        return False
+    try:
+        return open_folder(settings.storage).child(MARKS).size(installation) != 0
+    except Exception as error:  # storage drivers raise anything
+        raise SettingsError(f"storage: cannot read {settings.storage} ({error}); repair it, or choose another with --storage") from error
+
+
+def _move(settings: Settings, installation: str, say: Callable[[str], None]) -> None:
+    old, url = Path(settings.default_storage), settings.storage
+    if (target := local_path(url)) is not None and target.resolve().is_relative_to(old.resolve()):
+        raise SettingsError(f"storage: {url} is inside the present storage; choose a folder outside of {old}")
+    if embedded_cluster.find(settings.state_dir) is not None:
+        save_and_end_cluster(settings, "must restart to change its storage", say)
+    embedded_cluster.stop(settings.state_dir, keep_snapshots=True)  # the ranks of a lost cluster may still write
+    say(f"copying the files of your jobs to {url} ...")
+    markers = open_folder(url).child(MARKS)
+    try:
+        copy_storage(old, url.rstrip("/"), installation)
+        markers.write(installation, [UNCONFIRMED])
+        remembered.save_storage(settings.state_dir, url)
+        (old / MARKS / installation).unlink()
+        markers.write(installation, [])
+    except Exception as error:
+        raise SettingsError(f"storage: cannot copy {old} to {url} ({error}). No file is lost; fix that, and run this again") from error
+    say(f"KeepStep no longer uses {old}. Delete it once your jobs run well")

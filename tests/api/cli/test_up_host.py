@@ -1,0 +1,78 @@
+"""What `keepstep up --host` chooses before Ray starts: address, port, size and certificate."""
+
+from __future__ import annotations
+
+import socket
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from api.cli.commands.server import explain_join_obstacle
+from api.server.own_certificate import CERTIFICATE_FILE, KEY_FILE, with_own_certificate
+from keepstep.cli.main import app
+from keepstep.client.errors import SettingsError
+from keepstep.client.finding import find, store_login
+from orchestrator.adapters.ray.cluster_network import choose_network, resolve_host
+from orchestrator.adapters.ray.cluster_record import Cluster, default_size
+from orchestrator.remembered import save_network
+from orchestrator.settings import load
+from workers.system.ray_tls import own_hosts
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "127.0.1.1", "::1", "localhost", "0.0.0.0", "::"])
+def test_these_hosts_keep_the_cluster_on_loopback(tmp_path: Path, host: str) -> None:
+    settings = with_own_certificate(load(tmp_path, host=host))
+    assert (settings.cluster_host, settings.tls_certificate) == (None, None)
+
+
+def test_up_says_what_keeps_other_machines_out(tmp_path: Path) -> None:
+    assert "only the API" in str(explain_join_obstacle(load(tmp_path, host="0.0.0.0")))
+    assert "--storage" in str(explain_join_obstacle(load(tmp_path, host="gpu-1")))
+    assert explain_join_obstacle(load(tmp_path, host="gpu-1", storage="/shared")) is None
+    assert explain_join_obstacle(load(tmp_path, host="gpu-1", ray_address="gpu-1:1")) is None
+    assert "--host" in CliRunner().invoke(app, ["up", "--nodes", "0", "--state-dir", str(tmp_path)]).output
+
+
+@pytest.mark.parametrize(("host", "text"), [("203.0.113.9", "is not an address of this machine"), ("localhost", "cannot reach")])
+def test_an_unreachable_host_is_refused(host: str, text: str) -> None:
+    with pytest.raises(SettingsError, match=text):
+        resolve_host(host)
+
+
+def test_the_token_and_the_port_stay(tmp_path: Path) -> None:
+    addresses = [host for host in own_hosts() if host.replace(".", "").isdigit() and not host.startswith("127.")]
+    if not addresses:
+        pytest.skip("needs a network address")
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        known = replace(choose_network(tmp_path, addresses[0]), port=other.getsockname()[1])
+        save_network(tmp_path, replace(known, host=""))
+        with pytest.raises(SettingsError, match=f"another program has port {known.port}"):
+            choose_network(tmp_path, addresses[0])
+    assert choose_network(tmp_path, addresses[0]) == known
+
+
+@pytest.mark.parametrize(
+    ("last", "last_host", "is_joinable", "size"),
+    [((3, 0), "", True, (1, None)), ((3, 2), "", False, (3, 2)), ((0, 2), "a", True, (0, 2)), ((0, 2), "a", False, (1, 2))],
+)
+def test_the_default_size(last: tuple[int, int], last_host: str, is_joinable: bool, size: tuple[int, int | None]) -> None:
+    assert default_size(Cluster("id", "a:1", "token", "", *last, host=last_host), is_joinable) == Cluster("", "", "", "", *size)
+
+
+def test_the_certificate_lasts_as_long_as_the_host(tmp_path: Path) -> None:
+    def certificate(host: str) -> bytes:
+        assert with_own_certificate(load(tmp_path, host=host)).tls_certificate == tmp_path / CERTIFICATE_FILE
+        return (tmp_path / CERTIFICATE_FILE).read_bytes()
+
+    assert certificate("10.0.0.1") == certificate("10.0.0.1") != certificate("gpu-1")
+    assert (tmp_path / KEY_FILE).stat().st_mode & 0o777 == 0o600
+    configured = load(tmp_path, host="gpu-1", tls_certificate=__file__)
+    assert with_own_certificate(configured) == configured
+
+
+def test_a_login_pins_its_certificate_only_for_its_server(tmp_path: Path) -> None:
+    store_login(tmp_path, "https://a:1", "token", "/a.crt")
+    assert find(tmp_path).certificate == find(tmp_path, "https://a:1", "other").certificate == "/a.crt"
+    assert find(tmp_path, "https://b:1", "other").certificate == ""

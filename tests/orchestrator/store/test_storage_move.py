@@ -1,0 +1,98 @@
+"""`keepstep up --storage` takes the files of the default storage along."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from keepstep.client.errors import SettingsError
+from orchestrator import maintenance
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.storage.home import require_home
+from orchestrator.remembered import STORAGE_FILE
+from orchestrator.settings import load
+from orchestrator.storage_move import adopt_storage
+from tests.orchestrator.store.values import new_job, submitted
+from workers.checkpoint.storage import open_folder, read_small
+from workers.files.mirror import Mirror
+
+HOME = "jobs/job-aaaaaaaaaaaa"
+FILES = (f"{HOME}/checkpoints/1/manifest.json", f"{HOME}/work/best.pt", "bundles/a.zip", "uploads/b/parts/c")
+
+
+def write(path: Path, text: str = "mine") -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+
+
+@pytest.fixture
+def used(tmp_path: Path) -> Iterator[SqlStore]:
+    """An installation with an active job in the default storage."""
+    settings, job = load(tmp_path), new_job()
+    maintenance.upgrade_database(settings)
+    for name in FILES:
+        write(tmp_path / "storage" / name)
+    for top in ("work", "checkpoints"):
+        (tmp_path / "storage" / HOME / top / "link").symlink_to("/etc/passwd")
+    with maintenance.database(settings.database_url) as engine:
+        store = SqlStore(engine)
+        require_home(store, settings.storage)
+        store.add_job(job, submitted(job), None, "")
+        yield store
+
+
+def test_a_folder_gets_files_owners_and_links(used: SqlStore, tmp_path: Path) -> None:
+    old, new = tmp_path / "storage", tmp_path / "shared"
+    owner = os.geteuid() or 65534
+    os.chown(old / FILES[1], owner, -1)
+    foreign = ("jobs/job-bbbbbbbbbbbb/log", "uploads/b/parts/d")
+    for name in foreign:
+        write(new / name)
+    adopt_storage(load(tmp_path, storage=str(new)), used, print)
+    assert all((root / name).read_text() == "mine" for root in (old, new) for name in FILES)
+    assert all((new / name).exists() for name in foreign)
+    assert (new / FILES[1]).stat().st_uid == owner
+    assert (new / HOME / "work/link").is_symlink()
+    assert sorted(os.listdir(new)) == sorted(os.listdir(old))
+    assert load(tmp_path).storage == used.storage() == str(new)
+    with pytest.raises(SettingsError, match="active jobs have their files in"):
+        adopt_storage(load(tmp_path, storage=str(old)), used, print)
+    assert load(tmp_path).storage == str(new)
+
+
+def test_a_move_that_failed_at_the_last_moment_leaves_nothing_outdated(used: SqlStore, tmp_path: Path) -> None:
+    old, new = tmp_path / "storage", tmp_path / "shared"
+    obstacle = tmp_path / f"{STORAGE_FILE}.tmp"
+    obstacle.mkdir()
+    with pytest.raises(SettingsError, match="No file is lost"):
+        adopt_storage(load(tmp_path, storage=str(new)), used, print)
+    assert load(tmp_path).storage == used.storage() == str(old)
+    assert (new / FILES[0]).exists()
+    obstacle.rmdir()
+    (old / FILES[0]).unlink()
+    write(old / FILES[1], "newer")
+    adopt_storage(load(tmp_path, storage=str(new)), used, print)
+    assert not (new / FILES[0]).exists()
+    assert (new / FILES[1]).read_text() == "newer"
+
+
+def test_another_path_to_the_same_folder_keeps_its_marker(used: SqlStore, tmp_path: Path) -> None:
+    (tmp_path / "alias").symlink_to("storage")
+    adopt_storage(load(tmp_path, storage=str(tmp_path / "alias")), used, pytest.fail)
+    assert (tmp_path / "storage/installations" / used.installation()).exists()
+
+
+def test_a_node_gets_the_working_directory_back_from_a_bucket(used: SqlStore, tmp_path: Path) -> None:
+    url, node = f"memory://{used.installation()}", tmp_path / "node"
+    adopt_storage(load(tmp_path, storage=url), used, print)
+    bucket = open_folder(url)
+    assert {read_small(bucket, name) for name in FILES if "/work/" not in name} == {b"mine"}
+    assert bucket.size(f"{HOME}/checkpoints/link") is None
+    node.mkdir()
+    Mirror(node, f"{url}/{HOME}", pytest.fail).begin((2, 0), lambda: None)
+    assert (node / "work/best.pt").read_text() == "mine"
+    assert (node / "work/link").is_symlink()
+    bucket.remove_all()
