@@ -6,7 +6,6 @@ services:
       dockerfile: deploy/containers/Dockerfile
       target: worker
       args: [PIP_EXTRA_INDEX_URL]
-    init: true # reaps processes whose parents were killed
     environment:
       KEEPSTEP_HOST: 0.0.0.0 # inside the container; Docker publishes the port on this machine only
     ports: ["127.0.0.1:8765:8765"]

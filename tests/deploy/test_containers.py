@@ -54,10 +54,10 @@ def needed(extras: set[str]) -> Iterator[str]:
 
 
 def test_only_workers_have_a_framework() -> None:
-    extras = {target: set(re.findall(r"whl\)\[(.*?)\]", instructions(target))[0].split(",")) for target in ("server", "worker")}
-    assert extras == {"server": {"postgres", "s3", "notices"}, "worker": {"torch", "postgres", "s3", "notices"}}
-    assert "torch" in set(needed(extras["worker"]))
-    assert not {"torch", "tensorflow", "jax"} & set(needed(extras["server"]))
+    extras = set(re.findall(r"requirements\.py (.*) >", instructions("package"))[0].split())
+    assert extras == {"postgres", "s3", "notices"}
+    assert "constraints.txt torch\n" in instructions("worker")
+    assert not {"torch", "tensorflow", "jax"} & set(needed(extras))
     assert "torch" not in instructions("server")
 
 
@@ -76,7 +76,8 @@ def test_the_build_gets_every_source() -> None:
     sent = {line[1:] for line in (FOLDER / "Dockerfile.dockerignore").read_text().splitlines() if line.startswith("!")}
     files = {"pyproject.toml", "constraints.txt", PROJECT["project"]["readme"], *PROJECT["project"]["license-files"]}
     server = runpy.run_path(str(ROOT / "deploy/server-package/hatch_build.py"))["CONTENTS"]
-    assert sent == {*wheel["packages"], "deploy/server-package", *server, *files}
+    scripts = {"deploy/server-package", "deploy/containers/requirements.py"}
+    assert sent == {*wheel["packages"], *wheel["force-include"], *scripts, *server, *files}
 
 
 def test_compose() -> None:
