@@ -63,12 +63,13 @@ TIERS = {
         Suite("newest-stacks", "promise", ["tests/stacks"], "-newest"),
     ),
     "exhaustive": (
-        Suite("parallel", EXHAUSTIVE, IN_PARALLEL),
+        Suite("parallel", EXHAUSTIVE, [*IN_PARALLEL, "--ignore=tests/kubernetes"]),
         Suite("disguised", "", RESUME_TESTS, options=["--disguised"]),
         Suite("cuda-stand-in", "", ["tests/accelerators/cuda"], "-cuda"),
         Suite("newest-stacks", "not promise", ["tests/stacks"], "-newest"),
         Suite("oldest-stacks", "", ["tests/stacks"], "-oldest"),
         Suite("cluster", EXHAUSTIVE, NEED_ALL_CORES),
+        Suite("kubernetes", EXHAUSTIVE, ["tests/kubernetes"]),
         Suite("unix-users", f"not ({EXHAUSTIVE})", ["tests/cluster"], options=["--unix-users"]),
     ),
 }
