@@ -106,7 +106,7 @@ def test_the_server_adds_its_commands_and_can_create_the_database(wheels: Path, 
     path = [wheels / "keepstep", wheels / "keepstep_server"]
     assert "upgraded the database" in python(path, MAIN, "db", "upgrade", "--state-dir", str(tmp_path / "state"))
     listed = python(path, MAIN, "--help").partition("Jobs:")[2]
-    assert set(SERVER_COMMANDS) <= {line.split()[0] for line in listed.splitlines() if line}
+    assert set(SERVER_COMMANDS) - {"head", "worker"} <= {line.split()[0] for line in listed.splitlines() if line}
 
 
 def test_the_demo_has_its_example(wheels: Path) -> None:

@@ -6,6 +6,7 @@ from importlib.metadata import version
 
 from fastapi import Depends, FastAPI
 
+from api.joining.gate import JoinGate
 from api.pages import app as pages
 from api.server import docs, errors, examples
 from api.server.auth import Authentication
@@ -20,6 +21,7 @@ from api.server.routes import (
     health,
     history,
     jobs,
+    join,
     live,
     login_links,
     logs,
@@ -50,6 +52,7 @@ ROUTERS = (
     profiles.router,
     live.router,
     nodes.router,
+    join.router,
     bundles.router,
     uploads.router,
     projects.router,
@@ -84,7 +87,9 @@ Submit the job, follow its log until it has ended, and download its model as `mo
 - **Times** are ISO 8601 in UTC."""
 
 
-def create_app(control: Control, token: str, *, jobs: bool = True, provider: Provider | None = None) -> FastAPI:
+def create_app(
+    control: Control, token: str, *, jobs: bool = True, provider: Provider | None = None, join_gate: JoinGate | None = None
+) -> FastAPI:
     """Create the application. Every request needs ``token`` or a session, except health checks, the login and the API documentation.
 
     ``jobs``: False for a process that serves only health checks and metrics. ``provider``: for single sign-on."""
@@ -92,6 +97,7 @@ def create_app(control: Control, token: str, *, jobs: bool = True, provider: Pro
     app.state.control = control
     app.state.credentials = Credentials(token, control)
     app.state.provider = provider
+    app.state.join_gate = join_gate
     errors.install(app)
     app.include_router(health.router)
     app.include_router(metrics.router)
@@ -99,6 +105,7 @@ def create_app(control: Control, token: str, *, jobs: bool = True, provider: Pro
         app.include_router(router, prefix=PREFIX, dependencies=[Depends(only_known)], responses=errors.documented(422))
     docs.install(app)
     if jobs:
+        app.include_router(join.machine_router)
         pages.install(app)
     if provider is not None:
         app.add_middleware(FlowCookie, secret=token, name=f"{app.state.credentials.sessions.cookie}-sso")

@@ -2,6 +2,7 @@
 
 Invariants
 - Every path needs a token or a session, even an unknown path, except OPEN paths and ASSETS. No URL may carry a token.
+- The paths of `keepstep join` need a join token, and no other path accepts one.
 - A cookie permits changes only from our own pages.
 - A change begins only after the audit log has its entry.
 - A stream ends within seconds after its user has lost a right. A change needs its rights until its body has arrived.
@@ -22,11 +23,14 @@ from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from api.joining.gate import InvalidToken, gate_of
+from api.joining.messages import PATHS as JOIN_PATHS
+from api.joining.tokens import GET_A_NEW_LINE
 from api.server import connections, credentials, errors, permissions, sessions, threads
 from api.server.request_limits import MAX_REFUSALS, RESERVE, ConnectionLimiter, MemoryLimiter, RefusalCounter, too_many_refusals
 from keepstep.client.limits import REASON_HEADER
 from orchestrator.core.access import AuditEntry
-from orchestrator.errors import Forbidden, Unavailable
+from orchestrator.errors import Forbidden, Refused, Unavailable
 from orchestrator.principal import Principal
 
 log = logging.getLogger(__name__)
@@ -35,6 +39,7 @@ OPEN = frozenset({"/healthz", "/readyz", "/openapi.json", "/docs", connections.L
 ASSETS = ("/docs/", "/static/")  # contain only stylesheets, scripts and icons
 PAGES = re.compile(r"/$|/(jobs|curves|feed|usage|nodes|projects|admin|audit|submit|login|logout)(/|$)")
 PRINCIPAL = "keepstep.principal"  # key in the scope of an authenticated request
+ISSUER = "keepstep.issuer"  # key in the scope of a joining machine's request: the admin who has created its token
 STATUS = "keepstep.status"  # key in the scope of an audited request, once its answer begins
 LOGOUT = "/logout"
 READS = ("GET", "HEAD")
@@ -67,8 +72,20 @@ class Authentication:
         if scope["type"] == "lifespan" or scope["path"] in OPEN or scope["path"].startswith(ASSETS):
             await self._app(scope, receive, send)
             return
+        if scope["path"] in JOIN_PATHS:
+            await self._answer_machine(scope, receive, send)
+            return
         with ExitStack() as until_answered:
             await self._answer(scope, receive, send, until_answered)
+
+    async def _answer_machine(self, scope: Scope, receive: Receive, send: Send) -> None:
+        found = await _identify_issuer(Request(scope))
+        if isinstance(found, Response):
+            await found(scope, receive, send)
+            return
+        scope[ISSUER] = found
+        with connections.trusted(scope, is_admin=False):
+            await self._app(scope, receive, send)
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send, until_answered: ExitStack) -> None:
         request, needs = Request(scope), permissions.needs(scope["method"], scope["path"])
@@ -125,6 +142,19 @@ async def _identify(request: Request) -> Principal | Response:
     remedy = "run `keepstep login`, or send `Authorization: Bearer <token>`"
     detail = f"{what}: {remedy}. Get one from an admin, or from the file `token` of the server's state folder"
     return errors.answer(401, "not_authenticated", detail, headers={"WWW-Authenticate": "Bearer"})
+
+
+async def _identify_issuer(request: Request) -> Principal | Response:
+    """Return the admin behind the request's join token, or the answer that refuses it."""
+    try:
+        gate = gate_of(request)
+        gate.require_open(request.scope["scheme"])
+        return await gate.find_issuer(request.headers.get("authorization", "").removeprefix("Bearer "))
+    except InvalidToken as error:
+        await credentials.of(request).refuse(request, str(error))
+        return errors.answer(401, "not_authenticated", f"{error}; {GET_A_NEW_LINE}", headers={"WWW-Authenticate": "Bearer"})
+    except (Refused, Unavailable) as error:
+        return cast(Response, await errors.HANDLERS[Refused](request, error))
 
 
 async def _session(request: Request) -> Principal | None:

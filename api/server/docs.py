@@ -21,7 +21,7 @@ from pydantic import TypeAdapter
 
 from api.server import examples, threads
 from api.server.answers.openapi import describe_fields, with_names
-from api.server.routes import jobs, live, nodes, profiles, projects, targets, users
+from api.server.routes import jobs, join, live, nodes, profiles, projects, targets, users
 from keepstep.client.answers import Problem
 
 SCRIPT = 'SwaggerUIBundle({url: "openapi.json", dom_id: "#page", deepLinking: true, validatorUrl: null});'
@@ -80,6 +80,7 @@ def described(app: FastAPI) -> dict[str, Any]:
         *live.BODIES,
         *users.BODIES,
         *targets.BODIES,
+        join.InvitationRequest,
         projects.ProjectRequest,
         profiles.ProfileRequest,
         Problem,

@@ -21,6 +21,7 @@ BODIES: dict[str, dict[str, Any]] = {
     "ChangeRequest": {"max_cost": None},
     "CancelRequest": {"grace_s": 30},
     "RetryRequest": {"step": "latest", "set": {"env.LR": "1e-4"}},
+    "InvitationRequest": {"expires_in_s": 3600},
     "DrillRequest": {"fault": "kill", "rank": 0},
     "ProfileRequest": {"rank": 0},
     "ExecRequest": {"rank": 0, "command": ["cat"]},

@@ -52,6 +52,7 @@ TABLE: dict[str, tuple[Permission, str]] = {
     "POST /targets/{target}": (OPERATE, "TargetSet"),
     "POST /targets/{target}/test": (OPERATE, "TargetTest"),
     "DELETE /targets/{target}": (OPERATE, "TargetRemove"),
+    "POST /join-tokens": (ADMINISTER, "JoinTokenAdd"),
     "POST /users": (ADMINISTER, "UserAdd"),
     "POST /users/{target}": (ADMINISTER, "UserSet"),
     "DELETE /users/{target}": (ADMINISTER, "UserRemove"),

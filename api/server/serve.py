@@ -27,13 +27,16 @@ import uvicorn
 from pythonjsonlogger.json import JsonFormatter
 
 from api import server_record
+from api.joining.gate import JoinGate
 from api.server import connections, port_guard
 from api.server.app import create_app
 from api.server.own_certificate import with_own_certificate
 from api.server.single_sign_on import Provider
 from api.server.tls import TlsConnection
+from keepstep.client.answers import Invitation
 from keepstep.client.errors import SettingsError
 from orchestrator import bootstrap
+from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.adapters.ray.cluster_network import resolve_host
 from orchestrator.roles import Role
 from orchestrator.settings import Settings, access_token
@@ -46,6 +49,7 @@ YOUNG_OBJECTS = 20_000
 COLLECT_S = 120  # between full garbage collections
 DRAIN_S = 2  # to finish responses at shutdown; then followed logs are cut off
 LOG_BYTES = 10 * 1024**2
+Ready = Callable[[str, Invitation | None], None]  # gets the server's address, and how machines join if they can
 
 
 class Stop(BaseException):
@@ -77,14 +81,14 @@ class Server(uvicorn.Server):
 def serve(
     settings: Settings,
     role: Role,
-    ready: Callable[[str], None],
+    ready: Ready,
     nodes: int | None = None,
     gpus_per_node: int | None = None,
     *,
     adopts_storage: bool = False,
     say: Callable[[str], None] = log.info,
 ) -> None:
-    """Run a server until a signal arrives. Calls ``ready`` with its address. For other arguments and errors see ``bootstrap.running``."""
+    """Run a server until a signal arrives. For other arguments and errors see ``bootstrap.running``."""
     prepare_state_dir(settings.state_dir)
     servers: list[Server] = []
     name = server_record.RECONCILER if role is Role.RECONCILER else server_record.SERVER
@@ -104,6 +108,7 @@ def serve(
         control = stack.enter_context(
             bootstrap.running(settings, role, nodes, gpus_per_node, guards, adopts_storage=adopts_storage, say=say)
         )
+        gate = JoinGate(settings, control, address, partial(embedded_cluster.find, settings.state_dir))
 
         def announce() -> None:
             stack.enter_context(
@@ -111,9 +116,10 @@ def serve(
                     settings.state_dir, address, token, name, str(settings.tls_certificate.absolute() if settings.tls_certificate else "")
                 )
             )
-            ready(address)
+            ready(address, gate.invite() if settings.cluster_host else None)
 
-        app = create_app(control, token, jobs=role is not Role.RECONCILER, provider=Provider(settings) if settings.oidc_issuer else None)
+        provider = Provider(settings) if settings.oidc_issuer else None
+        app = create_app(control, token, jobs=role is not Role.RECONCILER, provider=provider, join_gate=gate)
         timer = {"callback_notify": _collect_garbage, "timeout_notify": COLLECT_S}
         config = connections.config(app, timeout_graceful_shutdown=DRAIN_S, **timer, **tls)
         servers.append(Server(config, announce))

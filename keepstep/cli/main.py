@@ -66,7 +66,7 @@ COMMANDS: list[Callable[..., None]] = [
     people.login, people.logout, people.audit, reports.report,
 ]  # fmt: skip
 HIDDEN_ALIASES: list[Callable[..., None]] = [costs.ledger, watch.attempts, watch.ranks, nodes.nodes]  # their names in release 0.2
-SERVER_COMMANDS = ("up", "down", "api", "reconciler", "head", "worker", "doctor", "record", "demo", "db")
+SERVER_COMMANDS = ("up", "down", "api", "reconciler", "join", "head", "worker", "doctor", "record", "demo", "db")
 for command in COMMANDS:
     app.command(command.__name__)(command)
 for command in HIDDEN_ALIASES:

@@ -14,7 +14,7 @@ SECTIONS = {
     "Decide with numbers": ("study", "report", "usage"),
     "Look inside a job": ("get", "logs", "events", "incidents", "checkpoints", "metrics", "profile", "stacks", "exec", "drill"),
     "Data and results": ("upload", "files", "download"),
-    "Nodes": ("node", "top", "head", "worker", "record"),
+    "Nodes": ("node", "join", "top", "record"),
     "Team": ("login", "logout", "project", "user", "token", "target", "audit"),
     "Server": ("up", "down", "demo", "doctor", "api", "reconciler", "db"),
 }

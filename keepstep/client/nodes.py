@@ -13,7 +13,7 @@ from keepstep.client.base import PAGE, BaseClient
 from keepstep.client.errors import ApiError
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Cluster, Node
+    from keepstep.client.answers import Cluster, Invitation, Node
 
 
 class NodeClient(BaseClient):
@@ -55,6 +55,10 @@ class NodeClient(BaseClient):
     def cluster(self) -> Cluster:
         """Return the alarms of the cluster."""
         return cast("Cluster", self._server.get("/cluster"))
+
+    def invite_nodes(self, expires_in_s: float = 86400) -> Invitation:
+        """Return the line with which machines join the cluster. Only admins may."""
+        return cast("Invitation", self._server.post("/join-tokens", {"expires_in_s": expires_in_s}))
 
     def reset_breaker(self, reason: str) -> Cluster:
         """Let KeepStep cordon nodes again after its circuit breaker has tripped."""

@@ -11,6 +11,7 @@ import os
 import re
 import shutil
 import signal
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -81,10 +82,14 @@ class Server:
         assert self.process is not None
         assert self.process.poll() is None, (self.state_dir / "up.log").read_text()
         try:
-            address = json.loads((self.state_dir / "server.json").read_text())["address"]
+            record = json.loads((self.state_dir / "server.json").read_text())
+            address, certificate = record["address"], record.get("certificate")
+            verify = ssl.create_default_context(cafile=certificate) if certificate else True
             self.http.close()
             token = (self.state_dir / "token").read_text().strip()
-            self.http = httpx.Client(base_url=address, headers={"Authorization": f"Bearer {token}"}, timeout=30)
+            self.http = httpx.Client(
+                base_url=address, headers={"Authorization": f"Bearer {token}"}, timeout=30, verify=verify, trust_env=False
+            )
             return self.http.get("/readyz").status_code == 200
         except (OSError, ValueError, httpx.HTTPError):
             return False

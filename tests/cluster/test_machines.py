@@ -50,11 +50,15 @@ def test_a_machine_joins_and_leaves_as_a_whole(short_folder: Path) -> None:
         with machine(short_folder / "w", "worker", cluster) as worker:
             assert worker.stdout is not None
             assert worker.stderr is not None
-            assert json.loads(worker.stdout.readline()) == {"cluster": cluster}
+            joined = json.loads(worker.stdout.readline())
+            assert joined["cluster"] == cluster
             (raylet,) = [each for each in descendants(worker) if each.name() == "raylet"]
             raylet.kill()
-            assert worker.wait(20) == 2
-            assert json.loads(worker.stderr.read())["detail"].startswith("ray: raylet ended with exit code -9; its log is in ")
+            assert "ray: raylet ended with exit code -9; its log is in " in json.loads(worker.stderr.readline())["detail"]
+            assert json.loads(worker.stdout.readline()) == joined
+            node = descendants(worker)
+            worker.kill()
+            wait_for("the node has ended with it", lambda: not any(each.is_running() for each in node), 30)
         below = descendants(head)
         assert below
         head.send_signal(signal.SIGTERM)
@@ -67,7 +71,6 @@ def test_a_machine_joins_and_leaves_as_a_whole(short_folder: Path) -> None:
     [
         (["worker"], "Give the address of `keepstep head`, or set KEEPSTEP_RAY_ADDRESS=host:port"),
         (["worker", "127.0.0.1:1", "--label", "fast"], "--label: 'fast' must have the form NAME=VALUE"),
-        (["worker", "127.0.0.1:1"], "ray: cannot connect to 127.0.0.1:1"),
         (["worker", "somewhere"], "ray: cannot connect to somewhere"),
     ],
 )
@@ -76,6 +79,13 @@ def test_wrong_options_are_explained(short_folder: Path, words: list[str], error
         assert process.stderr is not None
         assert error in json.loads(process.stderr.read())["detail"]
         assert process.wait(10) == 2
+
+
+def test_a_worker_waits_for_its_head(short_folder: Path) -> None:
+    with machine(short_folder, "worker", "127.0.0.1:1") as process:
+        assert process.stderr is not None
+        assert "waiting for the cluster (ray: cannot connect to 127.0.0.1:1" in json.loads(process.stderr.readline())["detail"]
+    assert process.returncode == 0
 
 
 @pytest.fixture

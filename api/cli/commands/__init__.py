@@ -13,11 +13,13 @@ from orchestrator.errors import Unavailable
 
 
 def register(app: typer.Typer) -> None:
-    from api.cli.commands import database, machine, server
+    from api.cli.commands import database, join, machine, server
 
     command: Callable[..., None]
-    for command in (server.up, server.down, server.api, server.reconciler, machine.head, machine.worker):
+    for command in (server.up, server.down, server.api, server.reconciler, join.join):
         app.command()(_explained(command))
+    for command in (machine.head, machine.worker):  # for Kubernetes and Slurm, which pass Ray's token themselves
+        app.command(hidden=True)(_explained(command))
     for command in (server.doctor, machine.record, server.demo):
         app.command()(_explained(command))
     db = typer.Typer(help="Back up, restore, upgrade or check the database.", no_args_is_help=True)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 import threading
+from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,7 +18,7 @@ from keepstep.cli.commands.options import AsJson
 from keepstep.client.errors import SettingsError
 
 if TYPE_CHECKING:
-    from orchestrator.adapters.ray.network_node import Machine
+    from orchestrator.adapters.ray.network_node import Machine, Offer
 
 NO_TLS = "warning: tokens and secrets cross the network in clear, and projects cannot have Unix users. Set RAY_USE_TLS=1 on all machines"
 RAY_PORT = 6379
@@ -56,7 +59,8 @@ def head(
     """
     from orchestrator.adapters.ray.network_node import Machine
 
-    _run(Machine(address, cpus, gpus, memory_gb, temp_dir, name=name), as_json, port=port)
+    _announce_start(as_json)
+    run_node(Machine(address, cpus, gpus, memory_gb, temp_dir, name=name), as_json, port=port)
 
 
 def worker(
@@ -70,20 +74,28 @@ def worker(
     label: Labels = None,
     as_json: AsJson = False,
 ) -> None:
-    """Let this machine train jobs. It joins the cluster of `keepstep head`.
+    """Let this machine train jobs. It waits for the cluster of `keepstep head`, and rejoins when that restarts.
 
     If it stops, its jobs continue from their newest checkpoints, on other machines if there is room.
     """
+    from api.cli.node_supervisor import NodeOrder, NodeSupervisor
     from orchestrator.adapters.ray.network_node import Machine
     from orchestrator.settings import load
 
     cluster = cluster or load().ray_address
     if cluster is None:
         raise SettingsError("ray_address: which cluster? Give the address of `keepstep head`, or set KEEPSTEP_RAY_ADDRESS=host:port")
-    pairs = [text.partition("=") for text in label or ()]
+    machine = Machine(address, cpus, gpus, memory_gb, temp_dir, parse_labels(label), name)
+    _announce_start(as_json)
+    NodeSupervisor(NodeOrder(machine=machine, head=cluster, as_json=as_json), os.environ).run()
+
+
+def parse_labels(texts: list[str] | None) -> dict[str, str]:
+    """Parse the values of --label. Raises SettingsError."""
+    pairs = [text.partition("=") for text in texts or ()]
     if bad := ["".join(pair) for pair in pairs if not (pair[0] and pair[1])]:
         raise SettingsError(f"--label: {bad[0]!r} must have the form NAME=VALUE")
-    _run(Machine(address, cpus, gpus, memory_gb, temp_dir, {key: value for key, _, value in pairs}, name), as_json, cluster)
+    return {name: value for name, _, value in pairs}
 
 
 def record(
@@ -111,9 +123,18 @@ def record(
         show.line(f"wrote {file}; to play it, copy it to devices/NODE.yaml in the server's state folder")
 
 
-def _run(machine: Machine, as_json: bool, cluster: str | None = None, port: int = 0) -> None:
-    from orchestrator.adapters.ray.network_node import run
+def _announce_start(as_json: bool) -> None:
     from workers.system import ray_tls
+
+    if not as_json:
+        if not ray_tls.is_enabled():
+            show.remark(NO_TLS)
+        show.remark("starting ...")
+
+
+def run_node(machine: Machine, as_json: bool, cluster: str | None = None, port: int = 0, joined: Callable[[], None] = lambda: None) -> None:
+    """Run a node in this process until a signal arrives. See ``network_node.run``."""
+    from orchestrator.adapters.ray.network_node import run
 
     stop, runs = threading.Event(), threading.Event()
 
@@ -122,20 +143,18 @@ def _run(machine: Machine, as_json: bool, cluster: str | None = None, port: int 
         if not runs.is_set():
             raise SystemExit(show.INTERRUPTED)  # starting a node cannot be interrupted otherwise
 
-    def ready(running: str) -> None:
+    def ready(running: str, offer: Offer) -> None:
         runs.set()
+        joined()
         if as_json:
-            show.as_json({"cluster": running})
+            show.as_json({"cluster": running, **asdict(offer)})
         elif cluster is None:
             show.line(f"cluster: {running}\nOther machines join with: keepstep worker {running}")
         else:
-            show.line(f"this machine has joined {running}")
+            resources = f"{offer.cpus} CPUs, {offer.gpus} GPUs and {offer.memory_gb} GiB"
+            show.line(f"this machine has joined {running} as {offer.name}, and offers {resources}")
         sys.stdout.flush()
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, end)
-    if not as_json:
-        if not ray_tls.is_enabled():
-            show.remark(NO_TLS)
-        show.remark("starting ...")
     run(machine, stop, ready, cluster, port)

@@ -20,12 +20,14 @@ import typer
 from api import server_record
 from api.cli.commands.settings import load_settings
 from keepstep.cli.commands import show
+from keepstep.cli.commands.nodes import show_invitation
 from keepstep.cli.commands.options import AsJson, StateDir
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import record
 from orchestrator.roles import Role
 
 if TYPE_CHECKING:
+    from keepstep.client.answers import Invitation
     from orchestrator.settings import Settings
 
 STOP_S = 15.0
@@ -99,15 +101,21 @@ def _serve(
 ) -> None:
     from api.server.serve import Stop, serve
 
-    def ready(address: str) -> None:
+    def ready(address: str, invitation: Invitation | None) -> None:
         slow.cancel()
+        if _prints_to_journal():
+            invitation = None
         if as_json:
-            show.as_json({"address": address, "state_dir": str(chosen.state_dir), "pid": os.getpid()})
+            show.as_json({"address": address, "state_dir": str(chosen.state_dir), "pid": os.getpid(), "join": invitation})
         else:
             show.line(f"KeepStep{PARTS[role]} listens at {address}")
             if role is not Role.RECONCILER:
                 show.line("Open that address in a browser, or run `keepstep open`, which also signs you in.")
             show.line(f"State folder: {chosen.state_dir}\nCtrl-C stops it; jobs keep running.")
+            if invitation:
+                show_invitation(invitation)
+            elif chosen.cluster_host:
+                show.line("To add a machine, run `keepstep node add`.")
         sys.stdout.flush()
         if obstacle := explain_join_obstacle(chosen):
             say(obstacle)
@@ -140,6 +148,12 @@ def explain_join_obstacle(chosen: Settings) -> str | None:
             "Restart with `--storage FOLDER_OR_BUCKET`; the files of your jobs come along."
         )
     return None
+
+
+def _prints_to_journal() -> bool:
+    """Return whether systemd logs our output, where other users could read a token. See JOURNAL_STREAM in systemd.exec(5)."""
+    output = os.fstat(1)
+    return os.environ.get("JOURNAL_STREAM") == f"{output.st_dev}:{output.st_ino}"
 
 
 def _explain_slow_start() -> None:

@@ -1,4 +1,4 @@
-"""node list, get, cordon, uncordon, drain, check, clear and reset-breaker."""
+"""node list, add, get, cordon, uncordon, drain, check, clear and reset-breaker."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from keepstep.client.client import POLL_S, Client
 from keepstep.client.errors import BadInput, ServerDown
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Alarm, Check, Condition, Node
+    from keepstep.client.answers import Alarm, Check, Condition, Invitation, Node
 
 node = typer.Typer(help="See how the nodes are, and take them out or back.", no_args_is_help=True, rich_markup_mode=None)
 NodeRef = Annotated[str, typer.Argument(metavar="NODE", help="Node name or id.")]
@@ -51,6 +51,28 @@ def nodes(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     if len(sick) > EXPLAINED:
         show.line(f"\n{len(sick) - EXPLAINED} more nodes are not healthy. `keepstep node get NODE` explains each.")
     warn(items, client.cluster()["alarms"])
+
+
+@node.command()
+def add(
+    expires_in: Annotated[str, typer.Option(metavar="TIME", help="How long the line works, such as 30m or 72h.")] = "24h",
+    as_json: AsJson = False,
+    state_dir: StateDir = None,
+) -> None:
+    """Print the line that adds machines to the cluster.
+
+    Run it on any number of machines. Keep it secret: a machine that joins can run programs on all others.
+    """
+    invitation = connect(state_dir).invite_nodes(_seconds(expires_in, "--expires-in"))
+    if as_json:
+        show.as_json(invitation)
+    else:
+        show_invitation(invitation)
+
+
+def show_invitation(invitation: Invitation) -> None:
+    show.remark(f"To add a machine, run this line there before {show.when(invitation['expires_at'])}. Keep it secret.")
+    print(invitation["command"])  # not wrapped, so that it can be copied
 
 
 @node.command()
@@ -117,7 +139,7 @@ def drain(
     With --deadline, a job that cannot move in time saves its state and returns to the queue.
     """
     client = connect(state_dir)
-    found = client.drain(name, reason, None if deadline is None else _seconds(deadline))
+    found = client.drain(name, reason, None if deadline is None else _seconds(deadline, "--deadline"))
     if not detach:
         what = "its jobs to move. Each keeps running here until another node is ready for it" + (
             ", or the deadline is near" if deadline else ""
@@ -128,9 +150,9 @@ def drain(
         raise typer.Exit(1)
 
 
-def _seconds(text: str) -> float:
+def _seconds(text: str, option: str) -> float:
     if (match := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?(s|m|min|h|)", text)) is None:
-        raise BadInput(f"--deadline: {text!r} is not a time from now; use seconds, or a number with s, m or h, such as 2m")
+        raise BadInput(f"{option}: {text!r} is not a time from now; use seconds, or a number with s, m or h, such as 2m")
     return float(match[1]) * {"m": 60, "min": 60, "h": 3600}.get(match[2], 1)
 
 

@@ -176,3 +176,16 @@ class Cluster(TypedDict):
     alarms: list[Alarm]
     history: list[NodeEvent]
     """The newest 100 alarms and resets, oldest first."""
+
+
+class Invitation(TypedDict):
+    """How machines join the cluster. Keep it as secret as an admin's token."""
+
+    command: str
+    """The line to run on each machine."""
+    url: str
+    """The server's address in that line."""
+    token: str
+    """The join token in that line."""
+    expires_at: Time
+    """Machines that have joined by then stay."""

@@ -20,6 +20,7 @@ from orchestrator.adapters.ray.existing import check_reachable
 from orchestrator.adapters.ray.session import ray_environment
 from orchestrator.adapters.ray.session_folder import SessionFolder
 from orchestrator.errors import Unavailable
+from workers.system import ray_tls
 from workers.system.private_files import make_private
 
 CHECK_INTERVAL_S = 0.5
@@ -47,7 +48,17 @@ class Machine:
             capacity.check_name(self.name)
 
 
-def run(machine: Machine, stop: threading.Event, ready: Callable[[str], None], head: str | None = None, port: int = 0) -> None:
+@dataclass(frozen=True)
+class Offer:
+    """What a running node offers to jobs."""
+
+    name: str
+    cpus: int
+    gpus: int
+    memory_gb: float
+
+
+def run(machine: Machine, stop: threading.Event, ready: Callable[[str, Offer], None], head: str | None = None, port: int = 0) -> None:
     """Run a node until ``stop`` is set. Calls ``ready`` with the cluster's address when it runs.
 
     ``head``: host:port of the cluster to join; None: this node is the head of a new one, at ``port``. Raises Unavailable if the cluster
@@ -62,14 +73,20 @@ def run(machine: Machine, stop: threading.Event, ready: Callable[[str], None], h
         node = _start(machine, str(temp_dir), head, port)
         try:
             folder = SessionFolder(temp_dir.parent, Path(node.get_session_dir_path()))
-            ready(node.gcs_address)
+            ready(node.gcs_address, _read_offer(machine, node))
             while not stop.wait(CHECK_INTERVAL_S):
                 folder.tend()
                 if ended := node.dead_processes():
                     kind, process = ended[0]
-                    raise Unavailable(f"ray: {kind} ended with exit code {process.returncode}; its log is in {node.get_logs_dir_path()}")
+                    log = f"; its log is in {node.get_logs_dir_path()}" if machine.temp_dir else ""  # a temporary folder is gone by then
+                    raise Unavailable(f"ray: {kind} ended with exit code {process.returncode}{log}")
         finally:
             node.kill_all_processes(check_alive=False, allow_graceful=True)
+
+
+def _read_offer(machine: Machine, node: Any) -> Offer:
+    found = node.get_resource_and_label_spec()
+    return Offer(machine.name or capacity.machine_name(), int(found.num_cpus), int(found.num_gpus), round(found.memory / 2**30, 1))
 
 
 def _start(machine: Machine, temp_dir: str, head: str | None, port: int) -> Any:
@@ -92,8 +109,11 @@ def _start(machine: Machine, temp_dir: str, head: str | None, port: int) -> Any:
             labels=dict(machine.labels),
             **place,
         )
+    except Unavailable:
+        raise
     except Exception as error:  # Ray raises plain ones too
-        raise Unavailable(f"ray: this node did not start: {error}. RAY_AUTH_TOKEN must be the same as on the head") from error
+        hint = "" if ray_tls.is_enabled() else ". RAY_AUTH_TOKEN must be the same as on the head"  # with TLS, we have compared it
+        raise Unavailable(f"ray: this node did not start: {error}{hint}") from error
 
 
 @contextmanager

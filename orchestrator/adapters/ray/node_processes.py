@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from orchestrator.errors import Unavailable
+from workers.health.admission import check_versions, own_versions, run_check
+
+VERSIONS_KEY, NAMESPACE = b"versions", b"keepstep"  # in the embedded cluster's head, so that a machine can rejoin without the server
 # A raylet starts two Python helpers, for metrics and runtime environments. We need neither, and the raylet exits if they take longer than
 # 15 s to start, which happens on a busy machine. So `cat` replaces them. It ends with the raylet, which holds its standard input.
 HELPERS = {
@@ -29,8 +34,15 @@ def start(outlives_us: bool, **parameters: Any) -> Any:
         def start_api_server(self, **_: Any) -> None:
             """Do nothing. Ray would start this unused server, and wait for it, even without the dashboard."""
 
+        def check_version_info(self) -> None:
+            if not outlives_us:
+                _compare_versions(self)
+            super().check_version_info()
+
         def start_ray_processes(self) -> None:
             """Start the processes and wait for the raylet. Ray itself waits 30 s, too short for a slow one and too long for a dead one."""
+            if self.head and outlives_us:
+                self.get_gcs_client().internal_kv_put(VERSIONS_KEY, json.dumps(own_versions()).encode(), True, NAMESPACE)
             super().start_ray_processes()
             _wait_for_raylet(self)
 
@@ -43,6 +55,14 @@ def start(outlives_us: bool, **parameters: Any) -> Any:
         **parameters,
     )
     return Bare(all_parameters, head="gcs_address" not in parameters, shutdown_at_exit=False, spawn_reaper=not outlives_us)
+
+
+def _compare_versions(node: Any) -> None:
+    """Raise Unavailable if the head has published other versions than ours."""
+    if published := node.get_gcs_client().internal_kv_get(VERSIONS_KEY, NAMESPACE):
+        finding = run_check("versions", check_versions, json.loads(published))
+        if not finding.ok:
+            raise Unavailable(finding.sentence)
 
 
 def _wait_for_raylet(node: Any) -> None:

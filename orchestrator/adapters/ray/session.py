@@ -45,6 +45,7 @@ def ray_environment(token: str | None, loopback: bool = True) -> dict[str, str]:
         "RAY_health_check_period_ms": "500",
         "RAY_health_check_timeout_ms": "10000",
         "RAY_health_check_failure_threshold": "3",
+        "RAY_raylet_liveness_self_check_interval_ms": "2000",  # this is how a raylet notices a new head, and makes way for a new node
         # By default, Ray gives up after 5 to 60 s. It then restarts slow workers, which makes a busy machine busier.
         "RAY_gcs_server_port_wait_time_s": str(START_S),
         "RAY_worker_register_timeout_seconds": str(START_S),

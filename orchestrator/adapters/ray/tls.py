@@ -76,7 +76,8 @@ def _check_head_certificate(address: str, pem_path: Path) -> None:
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code in _HOST_MISMATCHES:
             raise Unavailable(f"ray: the head's certificate is not valid for {address}. Use the address that `keepstep head` has printed")
-        raise Unavailable(f"ray: the head at {address} has the certificate of another cluster. {TOKEN} must be the same as on the head")
+        remedy = f"Join again with a line from `keepstep node add`. With `keepstep head`, {TOKEN} must be the same as on the head"
+        raise Unavailable(f"ray: the head at {address} has the certificate of another cluster. {remedy}")
     if _is_plain_answer(error):
         raise Unavailable(f"ray: the head at {address} does not answer with TLS. Start `keepstep head` with RAY_USE_TLS=1 too")
 

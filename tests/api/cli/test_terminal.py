@@ -82,7 +82,7 @@ def jobs(server: Running) -> tuple[str, str]:
 def test_no_command_lets_a_job_control_the_terminal(server: Running, jobs: tuple[str, str], tmp_path: Path) -> None:
     calls = server_commands(tmp_path, *jobs)
     known = {command.name or command.callback.__name__ for command in app.registered_commands if command.callback is not None}
-    assert calls.keys() | ON_THIS_MACHINE | {"login", "logout", "audit"} >= known, "how does the new command show what a job says?"
+    assert calls.keys() | ON_THIS_MACHINE | {"login", "logout", "audit", "join"} >= known, "how does the new command show what a job says?"
     seen = 0
     for name, arguments in calls.items():
         for form in ([], ["--json"]):

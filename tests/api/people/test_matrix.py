@@ -33,7 +33,7 @@ def lowest_role(method: str, template: str) -> str:
     changes = method not in ("GET", "HEAD") or (
         path == template and re.search(r"/(submit|retry|cancel|suspend|resume|drill|delete|limit)$", path)
     )
-    if re.match("/(users|audit|admin)", path) or (path.startswith("/projects") and changes):
+    if re.match("/(users|audit|admin|join-tokens)", path) or (path.startswith("/projects") and changes):
         return "admin"
     if path == "/metrics" or re.match("/nodes/[^/]+/|/cluster/|/targets", path):
         return "operator"

@@ -169,6 +169,8 @@ def test_every_example_is_accepted(ready: Running, cluster: SimCluster) -> None:
         (example,) = document["components"]["schemas"][model]["examples"]
         if model in ("ExecRequest", "InputRequest", "ProfileRequest"):  # they need real ranks: see tests/cluster/test_curl.py
             continue
+        if model == "InvitationRequest":  # it needs a server with TLS: see tests/api/joining/
+            continue
         answers = [ready.http.post(url, json=example)]
         if "application/yaml" in content:
             answers.append(

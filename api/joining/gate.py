@@ -1,0 +1,159 @@
+"""The server's side: issues join tokens, checks the machines that bring one, and gives them Ray's token.
+
+- A join token has no principal, so no other route accepts it. It ends with the admin's token that has created it.
+- Ray's token leaves only over TLS, and only after the audit log has an entry.
+- The server connects only to the address from which the request came, and sends nothing there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from typing import cast
+
+from cryptography import x509
+from starlette.requests import Request
+
+from api.joining import messages
+from api.joining.tokens import LIFETIME_S, JoinToken, compute_pin, parse_token
+from api.server import threads
+from api.server.answers.times import utc
+from keepstep.client.answers import Invitation
+from orchestrator.adapters.ray.embedded_cluster import Cluster
+from orchestrator.adapters.ray.existing import split_address
+from orchestrator.bootstrap import Control
+from orchestrator.core.access import FIRST_ADMIN, AuditEntry
+from orchestrator.core.model import Node, NodeState
+from orchestrator.errors import Refused, Unavailable
+from orchestrator.principal import Principal, first_admin
+from orchestrator.settings import Settings, access_token
+from workers.health import admission, storage_proof
+from workers.health.admission import Problem, run_check
+
+CLOSED = "cannot_join"
+ON_LOOPBACK = "this cluster is closed to other machines; stop the server, and run `keepstep up --host ADDRESS` with its machine's address"
+EXTERNAL = "this server uses an existing Ray cluster; add machines with the tool that has started it, or with `keepstep worker`"
+WITHOUT_TLS = "the cluster's secret needs TLS; run `keepstep up --host ADDRESS`, and connect to it without a proxy"
+PROBE_PORTS_S = 60.0  # they stay open this long after the latest request
+THREADS = threads.Threads("join", 16, "server")
+
+
+class InvalidToken(Exception):
+    """The text says why, without the token."""
+
+
+class JoinGate:
+    """``url``: the server's own. ``find_cluster``: returns the embedded cluster, if it runs."""
+
+    def __init__(self, settings: Settings, control: Control, url: str, find_cluster: Callable[[], Cluster | None]) -> None:
+        self._settings, self._control, self._url, self._find_cluster = settings, control, url, find_cluster
+        self._server_token = access_token(settings)
+        self._probe_ports = _ProbePorts()
+        self._pin = ""
+        if settings.cluster_host and settings.tls_certificate:  # read now, as the server does: a renewal may replace the file
+            self._pin = compute_pin(x509.load_pem_x509_certificates(settings.tls_certificate.read_bytes())[0])
+
+    def require_open(self, scheme: str = "https") -> None:
+        """Raise Refused unless machines can join."""
+        if self._settings.cluster_host is None:
+            raise Refused(CLOSED, EXTERNAL if self._settings.ray_address else ON_LOOPBACK)
+        if not self._pin or scheme != "https":
+            raise Refused(CLOSED, WITHOUT_TLS)
+
+    def invite(self, lifetime_s: float = LIFETIME_S, issuer: str = "") -> Invitation:
+        """``issuer``: see JoinToken. Raises Refused."""
+        self.require_open()
+        token = JoinToken(self._pin, int(self._control.clock.now() + lifetime_s), issuer).sign(self._server_token)
+        command = shlex.join(["keepstep", "join", self._url, "--token", token.text])
+        return {"command": command, "url": self._url, "token": token.text, "expires_at": utc(token.expires_at)}
+
+    async def find_issuer(self, text: str) -> Principal:
+        """Return the admin who has created a join token. Raises InvalidToken, Unavailable."""
+        token = parse_token(text)
+        if token is None or not token.is_signed_by(self._server_token) or token.pin != self._pin:
+            raise InvalidToken("the join token is wrong")
+        if token.expires_at <= self._control.clock.now():
+            raise InvalidToken(f"the join token expired at {utc(token.expires_at)}")
+        issuer = await THREADS.ask(self._control.users.by_token_id, token.issuer) if token.issuer else first_admin(FIRST_ADMIN)
+        if issuer is None or not issuer.is_admin:
+            raise InvalidToken("the join token has ended with the rights of the admin who created it")
+        return issuer
+
+    async def describe(self) -> messages.ServerFacts:
+        """Raises Unavailable."""
+        head = (await THREADS.ask(self._running_cluster)).address
+        versions = await THREADS.ask(admission.own_versions)
+        ports = self._probe_ports.open(split_address(head)[0])
+        return messages.ServerFacts(versions=versions, head=head, ports=ports, storage=self._settings.storage, time=time.time())
+
+    def respond(self, challenge: messages.StorageChallenge) -> messages.StorageResponse:
+        return messages.StorageResponse(problem=storage_proof.respond(self._settings.storage, challenge.nonce))
+
+    def decide(self, asked: messages.JoinRequest, caller: str, issuer: Principal) -> messages.JoinVerdict:
+        """Run the server's checks, and record the outcome. ``caller``: the address from which the request came. Raises Unavailable."""
+        cluster = self._running_cluster()
+        nodes = [view.record.seen for view in self._control.nodes.nodes()]
+        findings = [run_check("ports", _check_way_back, asked, caller), run_check("name", _check_is_new, asked, nodes)]
+        problems = [finding for finding in findings if not finding.ok]
+        failed = sorted({*asked.failed_checks, *(finding.name for finding in problems)})
+        entry = AuditEntry(
+            self._control.clock.now(), issuer.user, "NodeJoin", asked.name,
+            detail=f"failed checks: {', '.join(failed)}" if failed else "passed all checks",
+            address=caller, token=issuer.token_id or "", status=409 if failed else 200,
+        )  # fmt: skip
+        self._control.store.audit.add(entry)
+        sentences = [f"{finding.name}: {finding.sentence}" for finding in problems]
+        return messages.JoinVerdict(problems=sentences, ray_token=None if failed else cluster.token)
+
+    def _running_cluster(self) -> Cluster:
+        cluster = self._find_cluster()
+        if cluster is None:
+            raise Unavailable("the cluster is restarting")
+        return cluster
+
+
+def gate_of(request: Request) -> JoinGate:
+    """Return the gate of the server that answers ``request``. Raises Refused if it has none."""
+    if request.app.state.join_gate is None:
+        raise Refused(CLOSED, ON_LOOPBACK)
+    return cast(JoinGate, request.app.state.join_gate)
+
+
+def _check_way_back(asked: messages.JoinRequest, caller: str) -> str:
+    if asked.address != caller:
+        remedy = "connect both to one network or VPN without NAT, and name this machine's address there with --address"
+        raise Problem(f"this machine has the address {asked.address}, but the server sees it as {caller}", remedy)
+    return admission.check_ports(caller, asked.ports, "the server")
+
+
+def _check_is_new(asked: messages.JoinRequest, nodes: Sequence[Node]) -> str:
+    living = [node for node in nodes if node.state is NodeState.READY]
+    if twin := next((node for node in living if node.address == asked.address), None):
+        raise Problem(f"this machine is in the cluster already, as node {twin.name}", "stop its `keepstep join` first")
+    if namesake := next((node for node in living if node.name == asked.name), None):
+        raise Problem(f"the machine at {namesake.address} already has the name {asked.name}", "choose another with --name")
+    return "the name is free"
+
+
+class _ProbePorts:
+    """Random ports with which machines test the firewall. All machines share them. Use this in the event loop."""
+
+    def __init__(self) -> None:
+        self._listeners = ExitStack()
+        self._ports: list[int] = []
+        self._closing: asyncio.TimerHandle | None = None
+
+    def open(self, host: str) -> list[int]:
+        if self._closing is None:
+            self._ports = self._listeners.enter_context(admission.listening(host))
+        else:
+            self._closing.cancel()
+        self._closing = asyncio.get_running_loop().call_later(PROBE_PORTS_S, self._close)
+        return self._ports
+
+    def _close(self) -> None:
+        self._listeners.close()
+        self._closing = None

@@ -1,0 +1,64 @@
+"""What a machine remembers after it has joined. That includes Ray's token, so only its owner can read the file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from pydantic import BaseModel, Field, ValidationError
+
+from api.joining.tokens import GET_A_NEW_LINE
+from keepstep.client.errors import SettingsError
+from orchestrator.adapters.ray.network_node import Machine
+from orchestrator.state_folder import prepare_state_dir
+from workers.system.private_files import lock_file, replace_private
+
+FILE, LOCK = "membership.json", "node.lock"
+
+
+class Membership(BaseModel):
+    """``head``: Ray's host:port. ``storage``: the cluster's folder or URL. ``machine``: the options of `keepstep join`."""
+
+    head: str
+    ray_token: str = Field(repr=False)
+    storage: str
+    machine: Machine
+
+    @property
+    def ray_variables(self) -> dict[str, str]:
+        return {"RAY_USE_TLS": "1", "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": self.ray_token}
+
+
+def save(state_dir: Path, membership: Membership) -> None:
+    """Replace the membership atomically. Raises SettingsError."""
+    with only_one_node(state_dir):
+        replace_private(state_dir / FILE, membership.model_dump_json().encode())
+
+
+def load(state_dir: Path) -> Membership:
+    """Raises SettingsError."""
+    try:
+        return Membership.model_validate_json((state_dir / FILE).read_bytes())
+    except FileNotFoundError:
+        raise SettingsError(f"this machine has not joined a cluster with the state folder {state_dir}; {GET_A_NEW_LINE}") from None
+    except ValidationError:  # its text would show the token
+        raise SettingsError(f"{state_dir / FILE} is damaged, so this machine must join again; {GET_A_NEW_LINE}") from None
+
+
+@contextmanager
+def only_one_node(state_dir: Path) -> Iterator[None]:
+    """Create the state folder, and hold its lock for a node. Raises SettingsError."""
+    prepare_state_dir(state_dir)
+    with lock_file(state_dir / LOCK) as locked:
+        if not locked:
+            remedy = "stop it first, or choose another --state-dir if it runs on another machine"
+            raise SettingsError(f"`keepstep join` already runs with the state folder {state_dir}; {remedy}")
+        yield
+
+
+def require_no_node(state_dir: Path) -> None:
+    """Raise SettingsError if a node runs with this state folder. Creates nothing."""
+    if (state_dir / LOCK).exists():
+        with only_one_node(state_dir):
+            pass

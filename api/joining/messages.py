@@ -1,0 +1,50 @@
+"""What a joining machine and the server say to each other, in three requests.
+
+Only add fields, with defaults: a machine with another version must get far enough to learn that.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import BaseModel, Field
+
+from orchestrator.core.spec_values import Visible
+from workers.health.storage_proof import NONCE_PATTERN
+
+FACTS, STORAGE, JOIN = PATHS = ("/api/v1/join/facts", "/api/v1/join/storage", "/api/v1/join")
+Text = Annotated[str, Field(max_length=255), Visible]
+
+
+class ServerFacts(BaseModel):
+    """``head``: Ray's host:port. ``ports``: random ones, at which that host listens for a while. ``time``: Unix seconds."""
+
+    versions: dict[str, str]
+    head: str
+    ports: list[int]
+    storage: str
+    time: float
+
+
+class StorageChallenge(BaseModel):
+    nonce: str = Field(pattern=NONCE_PATTERN)
+
+
+class StorageResponse(BaseModel):
+    problem: str | None
+
+
+class JoinRequest(BaseModel):
+    """``ports``: where the machine listens at ``address``. ``failed_checks``: the names of those that it has run itself."""
+
+    name: Text
+    address: Text
+    ports: list[Annotated[int, Field(ge=1024, le=65535)]] = Field(min_length=1, max_length=2)
+    failed_checks: list[Text] = Field(max_length=20)
+
+
+class JoinVerdict(BaseModel):
+    """``problems``: those that the server has found. ``ray_token``: None if a check has failed on either side."""
+
+    problems: list[str]
+    ray_token: str | None = Field(repr=False)

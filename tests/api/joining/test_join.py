@@ -1,0 +1,199 @@
+"""`keepstep join` against a real server with TLS, up to the start of Ray. The server has 127.0.0.2, and the machine 127.0.0.1."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import httpx
+import psutil
+import pytest
+
+from api.joining import applicant, membership, messages
+from api.joining.gate import JoinGate
+from api.joining.pinned_server import PinnedServer
+from api.joining.tokens import parse_token
+from api.server import connections, examples
+from api.server.app import create_app
+from api.server.own_certificate import with_own_certificate
+from api.server.serve import Server, _tls
+from keepstep.client.errors import ApiError
+from orchestrator.adapters.ray.embedded_cluster import Cluster
+from orchestrator.adapters.ray.network_node import Machine
+from orchestrator.core.model import Node, NodeState
+from orchestrator.errors import Refused
+from orchestrator.settings import load
+from tests.api.cli.calls import keepstep
+from tests.api.conftest import TOKEN, NoCluster, Running
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_refusals")]
+HOST, RAY_TOKEN = "127.0.0.2", "5ec2e7" * 10
+
+
+class TwoNodes(NoCluster):
+    def nodes(self) -> tuple[Node, ...]:
+        living = Node("ab12", "taken", "127.0.0.3", NodeState.READY, 1, 0, 1, 1, 0, 1)
+        return living, replace(living, id="cd34", name="rebooted", address="127.0.0.1", state=NodeState.LOST)
+
+
+@pytest.fixture
+def cluster() -> NoCluster:
+    return TwoNodes()
+
+
+@dataclass
+class Site:
+    """``head``: listens in the place of Ray. ``folder``: the machine's state folder."""
+
+    url: str
+    gate: JoinGate
+    admin: httpx.Client
+    head: socket.socket
+    folder: Path
+
+    @property
+    def token(self) -> str:
+        return self.gate.invite()["token"]
+
+    def audit(self, action: str) -> list[tuple[str, int, str]]:
+        entries = self.admin.get("/api/v1/audit", params={"action": action}).json()["items"]
+        return [(entry["target"], entry["status"], entry["detail"]) for entry in entries]
+
+    def refusal(self, token: str, *options: str, url: str = "") -> str:
+        """Return the errors of a join, which must fail without a trace."""
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(os, "execve", lambda *_: pytest.fail("it has joined"))
+            done = keepstep("join", url or self.url, "--token", token, "--gpus", "0", "--state-dir", str(self.folder), *options)
+        assert (done.returncode, done.stdout, self.folder.exists()) == (2, "", False)
+        assert token[-20:] not in done.stderr
+        return done.stderr.removeprefix("checking this machine ...\n")
+
+
+@pytest.fixture
+def site(server: Running, tmp_path: Path) -> Iterator[Site]:
+    settings = with_own_certificate(load(tmp_path, host="first.test"))
+    Path(settings.storage).mkdir(exist_ok=True)
+    with socket.create_server((HOST, 0)) as listener, socket.create_server((HOST, 0)) as head:
+        url, up = f"https://{HOST}:{listener.getsockname()[1]}", threading.Event()
+        embedded = Cluster("id", f"{HOST}:{head.getsockname()[1]}", RAY_TOKEN, "", 1)
+        gate = JoinGate(settings, server.control, url, lambda: embedded)
+        app = create_app(server.control, TOKEN, join_gate=gate)
+        running = Server(connections.config(app, timeout_graceful_shutdown=1, **_tls(settings)), up.set)
+        thread = threading.Thread(target=lambda: asyncio.run(running.serve(sockets=[listener])))
+        thread.start()
+        assert up.wait(60)
+        with httpx.Client(base_url=url, headers=server.http.headers, verify=False, trust_env=False, timeout=60) as admin:
+            yield Site(url, gate, admin, head, tmp_path / "node")
+        running.should_exit = True
+        thread.join(60)
+
+
+def test_one_token_admits_many_machines_without_a_proxy(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    invitation = site.admin.post("/api/v1/join-tokens", json=examples.BODIES["InvitationRequest"]).json()
+    assert invitation["command"] == f"keepstep join {site.url} --token {invitation['token']}"
+    monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
+    for machine in (Machine(gpus=0, name="rebooted", labels={"rack": "1"}), Machine("127.0.0.4", gpus=0, name="new")):
+        member = applicant.apply(site.url, invitation["token"], machine)
+        membership.save(site.folder, member)
+        assert (membership.load(site.folder).machine, member.ray_token) == (machine, RAY_TOKEN)
+    assert (site.folder / membership.FILE).stat().st_mode & 0o077 == 0
+    assert site.audit("NodeJoin") == [(name, 200, "passed all checks") for name in ("new", "rebooted")]
+    assert os.listdir(member.storage) == []
+
+
+def test_a_join_token_only_joins_and_ends_with_its_admin(site: Site) -> None:
+    def post(path: str, token: str) -> httpx.Response:
+        return site.admin.post(path, headers={"Authorization": f"Bearer {token}"})
+
+    ann = site.admin.post("/api/v1/users", json={"name": "ann", "role": "admin"}).json()
+    token = post("/api/v1/join-tokens", ann["token"]).json()["token"]
+    assert post(messages.FACTS, token).status_code == 200
+    assert {post(f"/api/v1/{path}", token).status_code for path in ("join-tokens", "jobs", "tokens", "login-links")} == {401}
+    assert {post(path, other).status_code for path in messages.PATHS for other in (TOKEN, "x")} == {401}
+    site.admin.delete(f"/api/v1/tokens/{ann['token_id']}").raise_for_status()
+    assert "has ended with the rights of the admin" in site.refusal(token)
+
+
+def test_a_wrong_or_expired_token_is_refused_and_recorded(site: Site) -> None:
+    expired = parse_token(site.gate.invite(-1)["token"])
+    assert expired is not None
+    assert "the join token expired at" in site.refusal(expired.text)
+    extended = replace(expired, expires_at=expired.expires_at + 9999)
+    assert site.refusal(extended.text) == "error: the join token is wrong; run `keepstep node add` on the server, and copy the whole line\n"
+    assert "is cut off" in site.refusal(site.token[:-1])
+    assert [detail[:22] for _, _, detail in site.audit("LoginFailed")] == ["the join token is wron", "the join token expired"]
+
+
+def test_the_token_goes_only_to_the_pinned_server(site: Site, server: Running) -> None:
+    token = parse_token(site.token)
+    assert token is not None
+    assert "does not match the token" in site.refusal(replace(token, pin="0" * 64).text)
+    assert site.audit("LoginFailed") == []  # the server would have refused it
+    assert "must have the form https://" in site.refusal(token.text, url=server.address)
+    assert "does not answer like a KeepStep server" in site.refusal(token.text, url=server.address.replace("http", "https"))
+    assert "cannot connect to port 1 of" in site.refusal(token.text, url=f"https://{HOST}:1")
+
+
+def test_all_failed_checks_come_at_once(site: Site, tmp_path: Path) -> None:
+    site.head.close()
+    (tmp_path / "storage").rmdir()
+    problem = json.loads(site.refusal(site.token, "--name", "taken", "--json"))
+    assert [error["field"] for error in problem["errors"]] == ["ports", "storage", "name"]
+    assert site.audit("NodeJoin") == [("taken", 409, "failed checks: name, ports, storage")]
+    assert not (tmp_path / "storage").exists()
+    assert "in the cluster already, as node taken" in site.refusal(site.token, "--address", "127.0.0.3")
+    assert "address: this machine cannot reach" in site.refusal(site.token, "--address", "203.0.113.77")
+
+
+def test_the_server_connects_only_to_its_caller(site: Site) -> None:
+    server = PinnedServer(site.url, site.token)
+    with socket.create_server(("127.0.0.9", 0)) as other:
+        for address, text in (("127.0.0.9", "without NAT"), ("127.0.0.1", "the server cannot connect to port")):
+            request = messages.JoinRequest(name="new", address=address, ports=[other.getsockname()[1]], failed_checks=[])
+            verdict = server.ask(messages.JOIN, request, messages.JoinVerdict)
+            assert (verdict.ray_token, text in verdict.problems[0]) == (None, True)
+        other.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            other.accept()
+    with pytest.raises(ApiError, match="nonce"):
+        server.ask(messages.STORAGE, messages.StorageChallenge.model_construct(nonce="../token"), messages.StorageResponse)
+
+
+def test_only_an_open_cluster_with_tls_admits_machines(server: Running, tmp_path: Path) -> None:
+    cases: dict[str, dict[str, Any]] = {
+        "keepstep up --host ADDRESS": {},
+        "existing Ray cluster": {"host": "first.test", "ray_address": "other:6379"},
+        "needs TLS": {"host": "first.test"},
+    }
+    for text, settings in cases.items():
+        with pytest.raises(Refused, match=text):
+            JoinGate(load(tmp_path, **settings), server.control, "", lambda: None).invite()
+    assert server.http.post(messages.JOIN).json()["code"] == "cannot_join"
+    assert "keepstep up --host ADDRESS" in keepstep("node", "add").stderr
+
+
+def test_a_member_waits_without_server_or_secrets_and_runs_once(tmp_path: Path) -> None:
+    words = ["join", "--state-dir", str(tmp_path)]
+    assert "has not joined a cluster" in keepstep(*words).stderr
+    assert "URL: is missing" in keepstep(*words, "--cpus", "1").stderr
+    membership.save(tmp_path, membership.Membership(head="127.0.0.1:1", ray_token=RAY_TOKEN, storage="", machine=Machine()))
+    secrets = dict.fromkeys(("KEEPSTEP_JOIN_TOKEN", "KEEPSTEP_TOKEN", "KEEPSTEP_SECRETS_KEY", "KEEPSTEP_DATABASE_URL"), "secret")
+    command = [sys.executable, "-m", "keepstep.cli.main", *words]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=os.environ | secrets) as process:
+        try:
+            assert process.stderr is not None
+            assert process.stderr.readline().startswith("waiting for the cluster")
+            assert not secrets.keys() & psutil.Process(process.pid).environ()
+            assert "already runs" in keepstep(*words, f"https://{HOST}:1").stderr
+        finally:
+            process.terminate()
+    assert process.returncode == 0

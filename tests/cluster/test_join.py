@@ -1,0 +1,76 @@
+"""`keepstep up --host` and `keepstep join` with real Ray. The second machine is a network namespace behind a virtual cable."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import psutil
+import pytest
+
+from orchestrator.adapters.ray import embedded_cluster
+from tests.cluster.conftest import AS_MODULE, running, wait_for
+from tests.cluster.hosts import run
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.slow,
+    pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("ip"), reason="makes a network namespace: needs root and iproute2"),
+]
+FIRST, SECOND = "10.79.0.1", "10.79.0.2"
+
+
+@pytest.fixture
+def on_second(tmp_path: Path) -> Iterator[list[str]]:
+    """The words before a command that run it on the second machine."""
+    name = f"ksj{os.getpid()}"
+    with ExitStack() as stack:
+        run("ip", "netns", "add", name)
+        stack.callback(run, "ip", "netns", "del", name)
+        run("ip", "link", "add", name, "type", "veth", "peer", "name", "eth0", "netns", name)
+        stack.callback(run, "ip", "link", "del", name)
+        run("ip", "addr", "add", f"{FIRST}/30", "dev", name)
+        run("ip", "link", "set", name, "up")
+        run("ip", "-n", name, "addr", "add", f"{SECOND}/30", "dev", "eth0")
+        for card in ("eth0", "lo"):
+            run("ip", "-n", name, "link", "set", card, "up")
+        shm, tmp = (stack.enter_context(tempfile.TemporaryDirectory(dir=top, ignore_cleanup_errors=True)) for top in ("/dev/shm", "/tmp"))
+        folders = [f"KEEPSTEP_SHM_ROOT={shm}", f"KEEPSTEP_TMP_ROOT={tmp}", f"KEEPSTEP_NODE_CACHE={tmp_path}/cache"]
+        yield ["nsenter", f"--net=/run/netns/{name}", "env", *folders]
+
+
+def test_a_machine_joins_trains_and_follows_a_new_head(on_second: list[str], tmp_path: Path) -> None:
+    output = tmp_path / "join.log"
+    with ExitStack() as stack:
+        server = stack.enter_context(running(tmp_path / "state", nodes=1, KEEPSTEP_HOST=FIRST))
+        (line,) = wait_for("the line", lambda: re.findall(r"^keepstep (join .*)$", (server.state_dir / "up.log").read_text(), re.MULTILINE))
+        command = [*AS_MODULE, *line.split(), "--name", "second", "--cpus", "2", "--gpus", "0", "--state-dir", str(tmp_path / "node")]
+        assert "this machine runs the server" in subprocess.run(command, capture_output=True, text=True, timeout=120).stderr
+
+        log = stack.enter_context(output.open("w"))
+        node = stack.enter_context(subprocess.Popen([*on_second, *command], stdout=log, stderr=log))
+        stack.callback(node.kill)
+        wait_for("it has joined", lambda: "has joined" in output.read_text() or node.poll() is not None)
+        assert "as second, and offers 2 CPUs, 0 GPUs" in output.read_text()
+        assert "ksjoin_" not in f"{psutil.Process(node.pid).cmdline()} {(server.state_dir / 'server.log').read_text()}"
+
+        resources, checkpoint = {"nodes": 2, "processes_per_node": 1}, {"every_steps": 100_000, "snapshot_every_steps": 1}
+        job = server.script("keeps_pace", framework="plain", resources=resources, checkpoint=checkpoint)
+        job.wait_step(10)
+        cluster = embedded_cluster.find(server.state_dir)
+        assert cluster is not None
+        embedded_cluster.head(cluster)["gcs_server"].kill()
+        wait_for("it has rejoined", lambda: output.read_text().count("has joined") == 2, 120)
+        wait_for("the next attempt runs", lambda: (found := job.get())["attempt"] == 2 and found["state"] == "RUNNING", 180)
+        job.wait_step(max(job.noted(1)) + 3)
+        assert job.noted(1).count(5) == 1  # there is no checkpoint, so the snapshots have survived
+
+        node.terminate()
+        assert node.wait(120) == 0
+        assert job.wait_state("PENDING")["checkpoint_step"] == job.noted(1)[-1]
