@@ -26,6 +26,11 @@ PROMISES = {
         "api/people/test_projects_apart.py::test_nor_the_id_of_an_upload",
         "api/people/test_users.py::test_a_token_is_stored_hashed_with_its_last_use",
     ],
+    "A join token, from the network and from a false server": [
+        "api/joining/test_join.py::test_the_token_goes_only_to_the_pinned_server",
+        "api/joining/test_join.py::test_a_join_token_only_joins_and_ends_with_its_admin",
+        "api/joining/test_join.py::test_a_wrong_or_expired_token_is_refused_and_recorded",
+    ],
     "The tokens and other projects, from a job with a Unix user": [
         "cluster/test_isolation.py::test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing",
         "workers/system/test_unix_users.py::test_no_link_can_make_it_read_its_own_memory",

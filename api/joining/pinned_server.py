@@ -29,7 +29,7 @@ class _PinnedConnection(HTTPSConnection):
 
     def connect(self) -> None:
         super().connect()
-        certificate = x509.load_der_x509_certificate(self.sock.getpeercert(binary_form=True))
+        certificate = x509.load_der_x509_certificate(self.sock.getpeercert(binary_form=True) or b"")
         if compute_pin(certificate) != self._pin:
             problem = f"the certificate of {self.host} does not match the token, so the token was not sent"
             raise BadInput(f"--token: {problem}; connect without a proxy, or {GET_A_NEW_LINE}")

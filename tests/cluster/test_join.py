@@ -73,4 +73,10 @@ def test_a_machine_joins_trains_and_follows_a_new_head(on_second: list[str], tmp
 
         node.terminate()
         assert node.wait(120) == 0
+
+        (other := tmp_path / "other" / "keepstep-9.9.dist-info").mkdir(parents=True)
+        (other / "METADATA").write_text("Name: keepstep\nVersion: 9.9\n")
+        for words in (command, [*AS_MODULE, "join", *command[-2:]]):
+            done = subprocess.run([*on_second, f"PYTHONPATH={other.parent}", *words], capture_output=True, text=True, timeout=120)
+            assert (done.returncode, "this machine has KeepStep 9.9, but the server has" in done.stderr) == (2, True), done.stderr
         assert job.wait_state("PENDING")["checkpoint_step"] == job.noted(1)[-1]

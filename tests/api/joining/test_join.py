@@ -42,7 +42,7 @@ HOST, RAY_TOKEN = "127.0.0.2", "5ec2e7" * 10
 class TwoNodes(NoCluster):
     def nodes(self) -> tuple[Node, ...]:
         living = Node("ab12", "taken", "127.0.0.3", NodeState.READY, 1, 0, 1, 1, 0, 1)
-        return living, replace(living, id="cd34", name="rebooted", address="127.0.0.1", state=NodeState.LOST)
+        return living, replace(living, id="cd34", name="rebooted", address="127.0.0.1", state=NodeState.UNREACHABLE)
 
 
 @pytest.fixture
