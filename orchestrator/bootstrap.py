@@ -23,6 +23,7 @@ from orchestrator.adapters.storage.access import close_storage
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.storage.home import require_home, require_marker
+from orchestrator.adapters.storage.node_proofs import NodeProofs
 from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.group_spec import Roots, bundle_url, roots
@@ -57,7 +58,7 @@ from orchestrator.people.project_users import ProjectUsers
 from orchestrator.people.projects import Projects
 from orchestrator.people.storage_quota import StorageQuota
 from orchestrator.people.users import Users
-from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes
+from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes, StorageProofs
 from orchestrator.principal import Principal
 from orchestrator.remembered import load_storage
 from orchestrator.roles import Role
@@ -144,6 +145,7 @@ def assemble(
     sole: bool,
     ranks_may_outlive_ray: bool = False,
     monitors: Monitors | None = None,
+    proofs: StorageProofs | None = None,
     costs: Costs | None = None,
     rules: Rules | None = None,
     user_limits: UserLimits | None = None,
@@ -174,7 +176,7 @@ def assemble(
     projects = Projects(store, wake, places, unix_users)
     reconciler = Reconciler(
         store, groups, nodes, clock, places, wake, leadership, secrets, inventory.settle,
-        ranks_may_outlive_ray=ranks_may_outlive_ray, node_pass=NodePass(store.nodes, monitors, clock, wake), rules=rules,
+        ranks_may_outlive_ray=ranks_may_outlive_ray, node_pass=NodePass(store.nodes, monitors, clock, wake, proofs=proofs), rules=rules,
         with_user=unix_users.with_user, cost_pass=CostPass(store.limits, costs),
     )  # fmt: skip
     measurements = Measurements(store, costs, folder_of)
@@ -241,6 +243,7 @@ def running(
         control = assemble(
             store, cluster, cluster, clock, settings.storage, wake, leases, place, keys,
             sole=sole, ranks_may_outlive_ray=bool(settings.ray_address or settings.cluster_host), monitors=monitors_of(cluster, settings),
+            proofs=NodeProofs(settings.storage, partial(cluster.call, "prove_storage"), settings.ray_address is None, wake.set),
             costs=Costs(store, clock, settings.prices, settings.currency), rules=settings.rules, uids=settings.uids,
             user_limits=settings.user_limits,
             closed=[str(settings.state_dir), "/proc", "/dev"],

@@ -90,6 +90,17 @@ def people(settings: Settings) -> tuple[list[Project], list[User]]:
         return list(SqlProjects(engine).all().values()), SqlPeople(engine).users()
 
 
+def worker_names(settings: Settings) -> list[str]:
+    """Return the workers that the server lists, also lost ones. None if the database is not up to date. Raises like ``people``."""
+    from orchestrator.adapters.db.nodes import SqlNodes
+    from orchestrator.core.nodes.observation import forgotten
+
+    if (found := missing_revisions(settings)) is None or found[0]:
+        return []
+    with database(settings.database_url) as engine:
+        return [name for name, record in SqlNodes(engine).records().items() if record.seen.cpus > 0 and not forgotten(record, time.time())]
+
+
 def try_secrets(settings: Settings, keys: Sequence[str]) -> int:
     """Check that ``keys`` decrypt all secrets. Return the number of jobs that have any. Raises Locked, SettingsError, Unavailable."""
     from sqlalchemy import inspect, select

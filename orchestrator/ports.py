@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Mapping, Sequence
+from collections.abc import Collection, Generator, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -13,6 +13,7 @@ from orchestrator.core.ledger.idle import Hours
 from orchestrator.core.model import Attempt, GroupView, Job, Node, Parent
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord, Submitter
+from orchestrator.core.nodes.shared_storage import StorageProof
 from orchestrator.core.projects import Project
 from orchestrator.core.scheduling.demand import Demand
 from workers.contract.execs import ExecOrder
@@ -126,6 +127,12 @@ class Monitors(Protocol):
     def check_network(self, nodes: Sequence[str], partners: Sequence[str]) -> dict[str, CheckResult]:
         """Run an all-reduce in random pairs, wait for it, and return a result for each of ``nodes``. A node fails only if it also fails
         with a partner that works. ``partners``: other nodes that may help."""
+        ...
+
+
+class StorageProofs(Protocol):
+    def proofs(self, nodes: Sequence[Node], occasions: Mapping[str, Hashable]) -> dict[str, StorageProof]:
+        """Return the newest proof of each node that needs one, by id. Starts another if the node's occasion changes. Waits for none."""
         ...
 
 

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 
 import httpx
 
+from api.cli import node_doctor
 from api.server.port_guard import bind_beside_guards
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import TOKEN_FILE, record
@@ -48,8 +49,15 @@ CONNECT_S = 3.0
 PACKAGES = [row.extra for row in BASES.values() if row.extra]
 
 
+def examine_all(settings: Settings) -> list[Finding]:
+    """Check the server and its nodes, or a machine that has joined a cluster."""
+    if node_doctor.has_joined(settings) and record(settings.state_dir) is None:
+        return [*node_doctor.examine_member(settings), run_check("open files", _open_files, settings)]
+    return examine(settings) + node_doctor.examine_nodes(settings)
+
+
 def examine(settings: Settings) -> list[Finding]:
-    """Run all checks, in the order of ``CHECKS``."""
+    """Run the server's checks, in the order of ``CHECKS``."""
     return [run_check(name, check, settings) for name, check in CHECKS.items()]
 
 

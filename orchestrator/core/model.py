@@ -338,6 +338,7 @@ class World:
     locked: dict[str, str] = field(default_factory=dict)  # waiting job -> why its secrets cannot be decrypted, with the remedy
     orphaned_groups: frozenset[tuple[str, int]] = frozenset()  # groups that exist although their attempt has ENDED or is unknown
     in_check: frozenset[str] = frozenset()  # ids of nodes whose health check new jobs wait for
+    without_storage: frozenset[str] = frozenset()  # ids of nodes that do not share the server's storage
     sick: dict[str, str] = field(default_factory=dict)  # id of a node that KeepStep drains -> its fault
     barred: dict[str, set[str]] = field(default_factory=dict)  # project -> ids of suspect nodes on which its jobs could not start
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id

@@ -15,17 +15,18 @@ from functools import partial
 from itertools import takewhile
 from typing import Any
 
-from orchestrator.core.model import World
+from orchestrator.core.model import Node, World
 from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
 from orchestrator.core.nodes.records import DAY, NodeRecord, PendingCheck, PendingClear
 from orchestrator.core.nodes.renaming import find_former
+from orchestrator.core.nodes.shared_storage import StorageProof, occasion
 from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.states import AttemptState
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.event_log import log_node_events
 from orchestrator.loop.capacity_meter import CapacityMeter
 from orchestrator.loop.usage_meter import UsageMeter
-from orchestrator.ports import Clock, Monitors, NodeStore
+from orchestrator.ports import Clock, Monitors, NodeStore, StorageProofs
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
 from workers.system.background import start_thread
 
@@ -47,7 +48,9 @@ class NodePass:
         clock: Clock,
         wake: threading.Event,
         submit: Callable[[Callable[[], Any]], Future[Any]] = start_thread,
+        proofs: StorageProofs | None = None,
     ) -> None:
+        self._proofs = proofs
         self._store, self._monitors, self._clock, self._wake, self._submit = store, monitors, clock, wake, submit
         self._calls: dict[str, tuple[Request, Future[Any]]] = {}  # by node
         self._reports: dict[str, HealthReport] = {}
@@ -70,7 +73,8 @@ class NodePass:
         alarms, bundles = self._store.alarms(), {job.id: job.spec.bundle for job in world.jobs}
         submitters = self._store.submitters({incident.job_id for _, incident in incidents}) if incidents else {}
         seen = NodeWorld(records, world.nodes, alarms, busy, self._reports, incidents, checked, cleared, bundles, submitters, world.jobs)
-        plan = plan_nodes(seen, now)
+        proofs = self._read_proofs(world.nodes, records)
+        plan = plan_nodes(replace(seen, proofs=proofs), now)
         self._save(plan, fence)
         settled = takewhile(lambda found: abs(now - found[1].at) > AMENDED_S, incidents)
         self._incidents_seen = max((number for number, _ in settled), default=self._incidents_seen)
@@ -78,7 +82,7 @@ class NodePass:
         records = {name: record for name, record in records.items() if name not in replaced}
         records |= {change.record.name: change.record for change in plan.changes}
         self._start_calls(records, busy)
-        world = apply_cordons(world, records, now, monitored=self._monitors is not None)
+        world = apply_cordons(world, records, now, monitored=self._monitors is not None, proofs=proofs)
         self._capacity.look(world, fence, now)
         return replace(world, idle_gpus=self._usage.look(world, records, self._reports, fence, now))
 
@@ -90,6 +94,11 @@ class NodePass:
             self._reports = self._monitors.reports({name: r.monitor_memory for name, r in records.items() if r.monitor_memory})
         except Unavailable as error:
             _log.warning("cannot read the nodes' monitors: %s", error)
+
+    def _read_proofs(self, nodes: Sequence[Node], records: Mapping[str, NodeRecord]) -> dict[str, StorageProof]:
+        if self._proofs is None:
+            return {}
+        return self._proofs.proofs(nodes, {node.id: occasion(records.get(node.name), self._reports.get(node.name)) for node in nodes})
 
     def _results(self, records: Mapping[str, NodeRecord]) -> tuple[dict[str, tuple[CheckResult, ...]], dict[str, HealthReport]]:
         """Return the results of pending checks and clears. Each is kept until a saved record no longer waits for it."""

@@ -104,6 +104,8 @@ class HealthReport:
     settled: bool = True  # False: the monitor is too new to have found faults that must last for a few polls
     notice: SpotNotice | None = None
     parts: tuple[tuple[str, HealthReport], ...] = ()  # if the machine has several workers: Ray's id and the report of each
+    unavailable_checks: tuple[str, ...] = ()  # "what: why" for each check that cannot work on this node
+    storage_mount: str = ""  # changes when the storage is mounted, unmounted, read-only or silent
 
 
 class CheckLevel(StrEnum):

@@ -107,7 +107,7 @@ def check_shared_memory() -> str:
 def check_gpus(offered: int | None = None, sysfs: Path = Path("/sys")) -> str:
     """Check that the driver serves the GPUs. ``offered``: how many the node offers to jobs; None: all that it has."""
     if offered == 0:
-        return "no GPU is offered"
+        return "no GPU is offered" + (", although the machine has NVIDIA GPUs" if _count_nvidia_cards(sysfs) else "")
     if vendor := node_vendor():
         return check_driver(vendor, offered)
     if cards := _count_nvidia_cards(sysfs):

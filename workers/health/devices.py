@@ -15,6 +15,7 @@ from workers.system.clock import seconds_since_boot
 from workers.system.processes import SHM, TMP
 
 WAIT_S = 1.0  # for each probe; a later answer counts for the next poll
+IDLE_MEMORY_PERCENT = 5  # in a container, NVML does not list the processes of other containers
 NO_GPUS: Reading = {"driver": {"": {"gpus": 0, "error": ""}}, "gpu": {}}
 
 
@@ -59,6 +60,8 @@ class RealDevice(Device):
     def __init__(self, timeout_s: float, storage: str = "") -> None:
         super().__init__(timeout_s)
         self._log = KernelLog()
+        self._events = Probe(timeout_s)
+        self._events_error: str | None = None  # None: not tried yet
         folder = storage.removeprefix("file://")
         shared = {folder: "storage"} if folder.startswith("/") else {}
         self._folders = shared | {str(SHM.parent): "shared_memory", str(TMP.parent): "temporary"}
@@ -70,10 +73,37 @@ class RealDevice(Device):
         clock: Reading = {} if clock_offset_s is None else {"clock": {"": {"offset_seconds": round(abs(clock_offset_s), 1)}}}
         reading = self._read(calls, clock if "gpus" in calls else clock | NO_GPUS)
         lines, error = self._lines()
-        logging_gpus = len(self.latest.get("gpu", {})) if vendor and vendor.logs_xids else 0
-        reading["probe"]["kernel log"] = {"name": "kernel", "error": error, "gpus_known": logging_gpus}
+        log = reading["probe"]["kernel log"] = {"name": "kernel", "error": error, "gpus_known": 0}
+        xids = []
+        if error and vendor and vendor.logs_xids:
+            xids = self._read_events(release_gpus)
+            log["events_error"] = self._events_error or ""
+            log["gpus_known"] = len(self.latest.get("gpu", {})) if self._events_error else 0
+        else:
+            self._events.close()
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return Poll(now, boot_id, seconds_since_boot(), reading, self._unreadable, lines)
+        return Poll(now, boot_id, seconds_since_boot(), reading, self._unreadable, lines, xids)
+
+    def _read_events(self, release_gpus: bool) -> list[str]:
+        """Return the new XIDs from NVML's events. Their reader would block a reset, so it pauses while an idle node awaits its repair."""
+        is_idle = all(gpu.get("memory_percent", 0) < IDLE_MEMORY_PERCENT for gpu in self.latest.get("gpu", {}).values())
+        if release_gpus and is_idle:
+            self._events.close()
+            self._events_error = self._events_error or ""
+            return []
+        answer = self._events.read(WAIT_S, "xid_events.read_xids").get("events", {}).get("")
+        self._events_error = answer["error"] if answer else self._events.status.get("error") or self._events_error
+        return answer["lines"] if answer else []
+
+    @property
+    def complete(self) -> bool:
+        needs_events = "events_error" in self.latest.get("probe", {}).get("kernel log", {})
+        return super().complete and not (needs_events and self._events_error is None)
+
+    @property
+    def storage_mount(self) -> str:
+        disks = self.latest.get("disk", {}).values()
+        return next((f"{disk['mount']} {'ro' if disk['read_only'] else 'rw'}" for disk in disks if "mount" in disk), "")
 
     def _lines(self) -> tuple[list[LogLine] | None, str]:
         try:
@@ -84,6 +114,7 @@ class RealDevice(Device):
     def close(self) -> None:
         super().close()
         self._log.close()
+        self._events.close()
 
 
 class RecordedDevice(Device):

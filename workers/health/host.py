@@ -69,6 +69,9 @@ def read_disks(folders: dict[str, str]) -> dict[str, dict[str, Values]]:
         with suppress(FileNotFoundError):
             room = os.statvfs(folder)
             values: Values = {"use": use, "read_only": bool(room.f_flag & os.ST_RDONLY) or (use == "temporary" and _refuses_files(folder))}
+            if use == "storage":
+                info = os.stat(folder)
+                values["mount"] = f"{info.st_dev}:{info.st_ino}"
             if room.f_blocks:  # some file systems have no limits, and report zeros
                 values |= {"free_mb": room.f_bavail * room.f_frsize >> 20, "free_percent": _percent(room.f_bavail, room.f_blocks)}
             disks[folder] = values | ({"free_files": room.f_favail} if room.f_files else {})

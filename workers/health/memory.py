@@ -36,6 +36,7 @@ def _plain(state: State) -> dict[str, Any]:
     return {
         "boot_id": state.boot_id,
         "last_line": state.last_line,
+        "from_nvml": state.from_nvml,
         "slots": state.slots,
         "inventory": state.inventory,
         "onsets": [(*key, asdict(found)) for key, found in sorted(state.onsets.items())],
@@ -46,4 +47,6 @@ def _plain(state: State) -> dict[str, Any]:
 def _state(plain: dict[str, Any]) -> State:
     onsets = {(name, subject): Onset(**found) for name, subject, found in plain["onsets"]}
     events = {(name, subject): tuple(times) for name, subject, times in plain["events"]}
-    return State(plain["boot_id"], plain["last_line"], tuple(plain["slots"]), plain["inventory"], onsets, events)
+    return State(
+        plain["boot_id"], plain["last_line"], tuple(plain["slots"]), plain["inventory"], onsets, events, plain.get("from_nvml", {})
+    )

@@ -17,7 +17,8 @@ from workers.agent.warm_launchers import node_folder
 from workers.contract.health import RECORDED_MARK, CheckLevel, CheckResult, Condition, GpuUsage, HealthAction, HealthReport, Usage
 from workers.health import tracking
 from workers.health.check_runner import CheckRunner, Rendezvous
-from workers.health.devices import RealDevice, RecordedDevice
+from workers.health.coverage import list_unavailable_checks
+from workers.health.devices import IDLE_MEMORY_PERCENT, RealDevice, RecordedDevice
 from workers.health.isolation import Child
 from workers.health.memory import Memory, dump, load
 from workers.health.recording import Recording, moment
@@ -26,8 +27,6 @@ from workers.health.signals import Reading
 from workers.health.spot import SpotWatcher
 from workers.health.warming import Warming
 from workers.system.background import Calls
-
-IDLE_MEMORY_PERCENT = 5  # in a container, NVML does not list the processes of other containers
 
 
 @dataclass(frozen=True)
@@ -47,6 +46,7 @@ class NodeMonitor:
         self._warming, self._tending = None if warm is None else Warming(node_folder(), warm), Calls(1)
         self._config, self._storage, self._memory = config, storage, load(memory)
         self._real = RealDevice(config.probe_timeout_seconds, storage)
+        self._has_torch = find_spec("torch") is not None
         self._spot = SpotWatcher(config.cloud, config.metadata_url)
         self._recorded: RecordedDevice | None = None
         self._failing_checks: tuple[str, ...] = ()
@@ -96,6 +96,8 @@ class NodeMonitor:
         shown = {name: subjects for device in devices for name, subjects in device.latest.items() if any(subjects.values())}
         usage = replace(_usage(shown), warm_launchers=self._warming.latest if self._warming else ())
         report = HealthReport(conditions_in(memory, rules), dump(memory), now, usage, settled, self._spot.notice())
+        unavailable = list_unavailable_checks(self._real.latest, self._has_torch)
+        report = replace(report, unavailable_checks=unavailable, storage_mount=self._real.storage_mount)
         return Answer(next(self._numbers), time.time(), report)
 
     def check(self, level: CheckLevel, use_gpus: bool) -> tuple[CheckResult, ...]:

@@ -13,7 +13,7 @@ LOST = (nv.NVML_ERROR_GPU_IS_LOST, nv.NVML_ERROR_RESET_REQUIRED)
 RETIREMENT_CAUSES = (nv.NVML_PAGE_RETIREMENT_CAUSE_MULTIPLE_SINGLE_BIT_ECC_ERRORS, nv.NVML_PAGE_RETIREMENT_CAUSE_DOUBLE_BIT_ECC_ERROR)
 
 
-def _pci(gpu: Any) -> str:
+def pci_address(gpu: Any) -> str:
     """Return the address in the form that the kernel log uses."""
     info = nv.nvmlDeviceGetPciInfo(gpu)
     return f"{info.domain:04x}:{info.bus:02x}:{info.device:02x}"
@@ -47,7 +47,7 @@ def _filled(query: Callable[..., Any], gpu: Any, structure: Any) -> Any:
 # Where NVML has two versions of a call, this uses the one that older drivers know too.
 # The calls for processes name their version: otherwise, a driver without them raises something other than NVMLError.
 QUERIES: dict[str, Callable[[Any], Any]] = {
-    "pci": _pci,
+    "pci": pci_address,
     "uuid": nv.nvmlDeviceGetUUID,
     "name": nv.nvmlDeviceGetName,
     "recovery_action": _recovery_action,
@@ -89,7 +89,7 @@ class GpuProbe:
             reading = {"driver": {"": {"gpus": len(gpus), "error": ""}}, "gpu": gpus}
         except nv.NVMLError as error:
             count = {"gpus": 0} if error.value == nv.NVML_ERROR_DRIVER_NOT_LOADED else {}
-            release, reading = True, {"driver": {"": {"error": _name(error), **count}}}
+            release, reading = True, {"driver": {"": {"error": error_name(error), **count}}}
         if release and self._open:
             self._open = False
             with suppress(nv.NVMLError):
@@ -105,14 +105,14 @@ def _read_gpu(index: int) -> dict[str, Any]:
     try:
         gpu = nv.nvmlDeviceGetHandleByIndex(index)
     except nv.NVMLError as error:
-        return {"error": _name(error)}
+        return {"error": error_name(error)}
     values = {}
     for name, query in QUERIES.items():
         try:
             values[name] = query(gpu)
         except nv.NVMLError as error:
             if error.value in LOST:
-                values["error"] = _name(error)
+                values["error"] = error_name(error)
     return values
 
 
@@ -144,5 +144,5 @@ def _processes(gpu: Any) -> dict[int, int]:
     return found
 
 
-def _name(error: Exception) -> str:
+def error_name(error: Exception) -> str:
     return type(error).__name__.removeprefix("NVMLError_")

@@ -19,7 +19,7 @@ def _values(numbers: str = "", texts: str = "", flags: str = "") -> dict[str, ty
 SIGNALS = {
     "host": _values("cpu_percent cpu_steal_percent memory_percent stuck_seconds", "stuck_process"),
     "link": _values("up errors outages went_down errors_per_minute outages_per_minute", "kind"),
-    "disk": _values("free_mb free_percent free_files", "use", "read_only"),
+    "disk": _values("free_mb free_percent free_files", "use mount", "read_only"),
     "clock": _values("offset_seconds"),
     "driver": _values("gpus gpus_missing", "error"),
     "gpu": _values(
@@ -29,7 +29,7 @@ SIGNALS = {
         "name uuid pci error",
         "hardware_slowdown sram_worn_out remap_pending remap_failed retirement_pending mig exclusive needs_no_recovery",
     ),
-    "probe": _values("failures timeouts gpus_known", "name error"),
+    "probe": _values("failures timeouts gpus_known", "name error events_error"),
     "xid": _values("code", "line", "known_gpu"),
     "kernel": _values(texts="line"),
 }

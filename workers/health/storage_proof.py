@@ -10,16 +10,18 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import TypeVar
 
 from workers.checkpoint.storage import local_path, open_folder
 from workers.health.admission import Problem
+from workers.health.isolation import Child
 from workers.system.background import Calls
 
 ANSWER_S = 20.0  # for each use of the storage
+CHILD_S = 3 * ANSWER_S
 NONCE_PATTERN = "^[0-9a-f]{32}$"
-OTHER_FILES = "node and server see different files there"
+OTHER_FILES = "node and server do not see the same files there"
 T = TypeVar("T")
 _calls = Calls(128)
 
@@ -53,6 +55,21 @@ def respond(url: str, nonce: str) -> str | None:
     except StorageUnusable as error:
         return str(error)
     return None
+
+
+def respond_in_child(url: str, nonce: str) -> str | None:
+    """Like ``respond``, for a Ray worker that may become a job's agent. It must keep neither the node's login nor a thread that hangs."""
+    with closing(Child()) as child:
+        child.send("storage_proof.respond", url, nonce)
+        why: str | None = child.result(CHILD_S)
+    return why
+
+
+def require_writable(url: str) -> None:
+    """Raise StorageUnusable unless the folder exists and takes a file."""
+    name, _ = _names(secrets.token_hex(16))
+    _use(_write, url, name)
+    _use(_remove, url, name)
 
 
 def check_storage(url: str, ask_server: Callable[[str], str | None]) -> str:

@@ -2,7 +2,7 @@
 
 - A polled signal must meet its rule for several polls in a row, and miss it for several before the condition ends.
 - A signal that cannot be read neither begins nor ends a condition.
-- A line of the kernel log counts once, also if the next monitor reads it again.
+- A line of the kernel log counts once, also if the next monitor reads it again, or if NVML has reported its XID before.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ class Poll:
     reading: Reading = field(default_factory=dict)
     unreadable: frozenset[str] = frozenset()
     lines: Sequence[LogLine] | None = None
+    xid_events: Sequence[str] = ()  # new ones from NVML, as lines; only while the log is unreadable
 
 
 @dataclass(frozen=True)
@@ -65,6 +66,7 @@ class State:
     inventory: dict[str, float] = field(default_factory=dict)
     onsets: dict[Key, Onset] = field(default_factory=dict)
     events: dict[Key, tuple[float, ...]] = field(default_factory=dict)  # times within the rule's window
+    from_nvml: dict[str, float] = field(default_factory=dict)  # by GPU and XID: the uptime of its last event
     streaks: dict[Key, int] = field(default_factory=dict)  # polls in a row that speak for beginning or ending a condition
     previous: dict[Key, tuple[Signal, float]] = field(default_factory=dict)  # by signal and subject, with the uptime then
 
@@ -131,11 +133,14 @@ def _follow_log(state: State, poll: Poll, rules: Rules) -> State:
     onsets, last_line, lines = dict(state.onsets), state.last_line, poll.lines or ()
     if last_line is None and poll.lines is not None:
         last_line = max((line.number for line in lines if line.age_s > OLD_LINE_S), default=-1)
-    new = {line.text: line.number for line in lines if last_line is not None and line.number > last_line}
-    for text, number in new.items():
+    unread = (line for line in lines if last_line is not None and line.number > last_line)
+    new = {line.text: line.number for line in unread if not _came_from_nvml(line, state, poll)}
+    state = replace(state, from_nvml=state.from_nvml | {_xid_key(text): poll.uptime_s for text in poll.xid_events})
+    for text, number in (*new.items(), *((text, None) for text in poll.xid_events)):
         signal = signals.logged(text, state.slots)
         for name, rule in _rules_for(signal, rules).items():
-            key, last_line = (name, signal.subject), max(number, last_line or 0)
+            key = (name, signal.subject)
+            last_line = last_line if number is None else max(number, last_line or 0)
             times = events.get(key, ())
             if not times or poll.now - times[-1] >= BURST_S:
                 times = events[key] = (*times, poll.now)[-rule.count :]
@@ -144,6 +149,16 @@ def _follow_log(state: State, poll: Poll, rules: Rules) -> State:
     expiring = {name: rule.count for name, rule in rules.items() if rule.signal in EVENTS and rule.latch == "no"}
     onsets = {key: found for key, found in onsets.items() if len(events.get(key, ())) >= expiring.get(key[0], 0)}
     return replace(state, last_line=last_line, onsets=onsets, events={key: times for key, times in events.items() if times})
+
+
+def _came_from_nvml(line: LogLine, state: State, poll: Poll) -> bool:
+    reported_at = state.from_nvml.get(_xid_key(line.text)) if state.from_nvml else None
+    return reported_at is not None and poll.uptime_s - line.age_s <= reported_at
+
+
+def _xid_key(text: str) -> str:
+    signal = signals.logged(text, ())
+    return f"{signal.subject}: {signal.values.get('code')}"
 
 
 def _rules_for(signal: Signal, rules: Rules) -> Rules:

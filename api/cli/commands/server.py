@@ -221,7 +221,9 @@ def doctor(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Check this machine for problems. This covers the database, cluster, storage, memory, port and clock. Exit code 1: a problem.
+    """Check the server and all its nodes for problems. Exit code 1: a problem.
+
+    This covers the database, versions, storage, shared memory, GPUs, ports and clocks. A machine that has joined checks only itself.
 
     With --gpu, it starts a temporary cluster, trains on the GPUs, and checks how KeepStep handles a kill, a hang and an error in the
     script. That takes a few minutes. You can paste the result into a bug report.
@@ -230,9 +232,9 @@ def doctor(
         from api.cli.gpu_doctor.command import run
 
         raise typer.Exit(run(as_json))
-    from api.cli.doctor import examine
+    from api.cli.doctor import examine_all
 
-    findings = examine(load_settings(state_dir))
+    findings = examine_all(load_settings(state_dir))
     if as_json:
         show.items_as_json(asdict(finding) for finding in findings)
     else:

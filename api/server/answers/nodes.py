@@ -25,6 +25,7 @@ def node_answer(view: NodeView, usage: Usage | None, history: Sequence[NodeEvent
         cordons=[_cordon(cordon) for cordon in record.cordons],
         status=advice.status.value, since=utc(advice.since), why=advice.why, next_step=advice.next_step, remedy=advice.remedy,
         jobs=list(view.jobs), conditions=[_condition(c, by_server=c in record.found) for c in record.conditions],
+        unavailable_checks=list(record.unavailable_checks),
         pending_check=record.pending_check.level.value if record.pending_check else None,
         last_check=_check(record.last_check) if record.last_check else None,
         usage=_USAGE.dump_python(usage, mode="json") if usage and record.reachable else None,

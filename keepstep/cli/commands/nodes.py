@@ -94,6 +94,7 @@ def get(name: NodeRef, as_json: AsJson = False, state_dir: StateDir = None) -> N
         *(("cordon", f"by {c['owner']} since {show.when(c['at'])}") for c in found["cordons"]),
         *(("goes away", show.when(c["deadline"])) for c in found["cordons"] if c["deadline"]),
         *(fact for condition in found["conditions"] for fact in _condition(condition)),
+        *(("not checked", text) for text in found.get("unavailable_checks", ())),
         ("last check", _check(found["last_check"])),
     ])  # fmt: skip
     if found["history"]:
@@ -229,7 +230,7 @@ def _answer(found: Node, as_json: bool) -> None:
 
 def _explain(found: Node) -> None:
     if found["status"] == "healthy":
-        show.line(f"{found['name']} is healthy. {found['next_step'] or ''}")
+        show.line(" ".join(filter(None, (f"{found['name']} is healthy.", found["why"], found["next_step"]))))
         return
     show.line(f"{found['name']}: {found['status']} since {show.when(found['since'])} ({show.age(found['since'])} ago)")
     show.facts([("  why", found["why"]), ("  next", found["next_step"]), ("  to do", found["remedy"] or "Nothing.")])
@@ -243,7 +244,7 @@ def _free(found: Node) -> list[str | None]:
     faulty = min(faulty, found["gpus"])  # the monitor also sees GPUs that the node does not offer
     free_gpus = min(found["free_gpus"], found["gpus"] - faulty)
     pairs = [(found["free_cpus"], found["cpus"]), (free_gpus, found["gpus"]), (found["free_memory_gb"], found["memory_gb"])]
-    if found["wish"] != "schedulable":
+    if found["wish"] != "schedulable" or any(c["type"] == "StorageNotShared" for c in found["conditions"]):
         pairs = [(0, total) for _, total in pairs]
     cpus, gpus, memory = (f"{round(free, 1):.4g}/{round(total, 1):.4g}" for free, total in pairs)
     return [cpus, f"{gpus} ({faulty} faulty)" if faulty else gpus, memory]

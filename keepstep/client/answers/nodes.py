@@ -152,6 +152,8 @@ class Node(TypedDict):
     """Ids of the jobs on it."""
     conditions: list[Condition]
     """The worst comes first."""
+    unavailable_checks: list[str]
+    """The health checks that cannot work on this node, each as "what: why"."""
     pending_check: CheckLevel | None
     """The check that is due or running."""
     last_check: Check | None

@@ -33,6 +33,7 @@ START_S = 360.0  # to import Ray and connect; a driver that cannot connect repor
 LIMITS_S = {"nodes": 8.0, "observe": 8.0, "existing": 8.0, "create": 13.0, "grant": 13.0, "end": 7.0, "remove": 45.0}
 LIMITS_S |= {"drill": 25.0, "profile": 25.0, "stacks": 25.0, "open_exec": 25.0, "call_exec": 10.0, "ask_for": 13.0, "revise": 7.0}
 MONITOR_LIMITS_S = {"reports": 8.0, "clear": 65.0, "check": 4 * 3600.0, "check_pair": 900.0}  # checks: beyond what health.toml allows
+MONITOR_LIMITS_S |= {"prove_storage": 100.0}
 SILENT_LIMIT_S = 1.0  # for frequent calls while the driver is silent
 STUCK_S = 60.0  # silence after which the driver is replaced; a slow driver at least reports that Ray does not respond
 SEND_S = 5  # a working driver accepts messages at once

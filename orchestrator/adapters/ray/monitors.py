@@ -20,7 +20,7 @@ from orchestrator.adapters.ray.session import answer
 from orchestrator.core.nodes.names import HEAD, name_of_raylet
 from orchestrator.errors import Unavailable
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
-from workers.health import merging, pairing
+from workers.health import merging, pairing, storage_proof
 from workers.health.admission import proven_offset
 from workers.health.check_runner import agreed, combined, longest_s
 from workers.health.memory import load
@@ -28,6 +28,7 @@ from workers.health.monitor import Answer, NodeMonitor, conditions_in
 from workers.health.recording import Recording
 from workers.health.rules import HealthConfig
 from workers.health.tracking import warning
+from workers.system.node_tasks import start_on_node
 
 _log = logging.getLogger(__name__)
 TICK_S = 0.5
@@ -150,6 +151,17 @@ class RayMonitors:
             return combined(_get(ranks, self._config.check_timeout_seconds + RESPONSE_S))
         except Unavailable as error:
             return CheckResult(pairing.NAME, CheckStatus.UNKNOWN, str(error))
+
+    def prove_storage(self, node_id: str, url: str, nonce: str) -> str | None:
+        """Return the node's ``storage_proof.respond``. A task does it, because jobs wait for this, and a new node has no monitor yet."""
+        import ray
+
+        call = start_on_node(node_id, storage_proof.respond_in_child, url, nonce)
+        try:
+            return ray.get(call, timeout=storage_proof.CHILD_S + RESPONSE_S)  # type: ignore[no-any-return]
+        except ray.exceptions.RayError as error:
+            ray.cancel(call)
+            raise Unavailable(f"the node did not answer ({type(error).__name__})") from None
 
     @property
     def _config(self) -> HealthConfig:

@@ -81,9 +81,13 @@ def advise(record: NodeRecord, busy: bool, alarms: Alarms, now: float) -> Advice
             remedy = _text("Keep it running: it is Ray's head, and all jobs restart if it stops", remedy or "")
         jobs = _BY_DEADLINE if record.deadline else _JOBS[record.wish]
         return Advice(status, record.cordon.at, why, _text(jobs if busy else "It gets no jobs", following), remedy)
+    if record.lacks_storage:
+        return _without_storage(record)
     checking = "A check is running" if record.pending_check and not record.pending_check.routine else ""
     if not problems:
-        return Advice(NodeStatus.HEALTHY, max(record.seen_since, record.uncordoned_at or 0.0), next_step=_text(checking))
+        partly = "Some of its checks cannot work, so it may have faults that KeepStep does not see"
+        why = _text(partly) if record.unavailable_checks and record.seen.gpus else None
+        return Advice(NodeStatus.HEALTHY, max(record.seen_since, record.uncordoned_at or 0.0), why, _text(checking))
     worst = problems[0]
     remedy = _text(worst.remedy, f"Then run {command('clear', record.name)}" if worst.latched or worst in record.found else "")
     return Advice(NodeStatus.WARNING, worst.since, _text(worst.message), _text(_stays(record, worst, alarms), checking), remedy)
@@ -94,6 +98,13 @@ _JOBS = {
     Wish.CORDONED: "Its jobs keep running, and it gets no new ones",
     Wish.DRAINING: "Its jobs move as soon as other nodes are free, and run here until then",
 }
+
+
+def _without_storage(record: NodeRecord) -> Advice:
+    lack = next(c for c in record.found if c.type == ServerCondition.STORAGE_NOT_SHARED)
+    following = "It gets no new jobs, and returns by itself once it shares the storage" if record.is_worker else ""
+    head = "It is Ray's head, so all jobs need the storage there" if record.seen.head else ""
+    return Advice(NodeStatus.WARNING, lack.since, lack.message, _text(following, head), lack.remedy)
 
 
 def _lost(record: NodeRecord, problems: list[Condition]) -> Advice:

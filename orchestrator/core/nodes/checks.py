@@ -37,7 +37,7 @@ def request(change: NodeChange, report: HealthReport | None, new_strikes: Sequen
             change.set(pending_check=PendingCheck(CheckLevel.LOAD, now, network=True, jobs_wait=True))
     elif any(strike.cause in LAUNCH_CAUSES for strike in new_strikes):
         change.set(pending_check=PendingCheck(CheckLevel.QUICK, now, jobs_wait=True))
-    elif report is None or record.manual is not None:
+    elif report is None or record.manual is not None or record.lacks_storage:
         return
     elif new_strikes and (last is None or now - last.at >= RETRY_S):
         change.set(pending_check=PendingCheck(CheckLevel.QUICK, now, network=gpus, jobs_wait=gpus))

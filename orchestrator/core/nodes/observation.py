@@ -134,6 +134,8 @@ def learn(change: NodeChange, report: HealthReport) -> None:
         change.log(NodeReason.CONDITION_ENDED, " of ".join(filter(None, key)))
     ignored = tuple(key for key in change.record.ignored if key in new or key in {(c.type, c.subject) for c in change.record.found})
     change.set(reported=report.conditions, monitor_memory=report.memory, ignored=ignored)
+    if report.settled:
+        change.set(unavailable_checks=report.unavailable_checks)
     _learn_notice(change, report)
 
 

@@ -27,9 +27,13 @@ class ServerCondition(StrEnum):
     FLAPPING = "Flapping"
     CHECK_FAILED = "CheckFailed"  # one for each check, which is its subject
     CHECK_INCOMPLETE = "CheckIncomplete"
+    STORAGE_NOT_SHARED = "StorageNotShared"
+    STORAGE_UNVERIFIED = "StorageUnverified"
 
     def condition(self, action: HealthAction, reason: str, message: str, remedy: str, now: float, evidence: str = "") -> Condition:
         severity = Severity.CRITICAL if action in WISH_OF or self is ServerCondition.UNREACHABLE else Severity.WARNING
+        if action is HealthAction.RECORD:
+            severity = Severity.INFO
         return Condition(self.value, "", ConditionStatus.TRUE, reason, message, now, severity, action, remedy, evidence)
 
 
@@ -159,6 +163,7 @@ class NodeRecord:
     pending_clear: PendingClear | None = None
     last_check: Check | None = None
     checks_since_pass: int = 0  # checks in a row that it did not pass
+    unavailable_checks: tuple[str, ...] = ()  # see ``HealthReport``
 
     @property
     def workers(self) -> tuple[Node, ...]:
@@ -198,7 +203,11 @@ class NodeRecord:
 
     @property
     def takes_jobs(self) -> bool:
-        return self.is_worker and self.cordon is None
+        return self.is_worker and self.cordon is None and not self.lacks_storage
+
+    @property
+    def lacks_storage(self) -> bool:
+        return any(c.type == ServerCondition.STORAGE_NOT_SHARED for c in self.found)
 
     @property
     def conditions(self) -> list[Condition]:

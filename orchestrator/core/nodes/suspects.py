@@ -19,6 +19,7 @@ from workers.policy.verdict import KILLS
 
 LAUNCH_CAUSES = frozenset({"cannot_start", "start_timeout"})
 LOSS_CAUSES = frozenset({"agent_lost", "node_lost"})
+STORAGE_CAUSES = LAUNCH_CAUSES | {"hang"}  # a missing mount explains these
 MOVE_CAUSE = "trial_move"
 CAUSES = LAUNCH_CAUSES | LOSS_CAUSES | {"signal", "hang", "hardware", "replicas_differ"}
 SUSPECT_AT_ONCE = {  # by cause, the message
@@ -52,11 +53,13 @@ def add_strikes(
     """Count the ``incidents`` that blame this node, each with its id, and drop old strikes. Return the new strikes."""
     new, now = [], change.now
     for number, incident in incidents:
-        if number > change.record.incidents_seen and gives_strike(incident):
+        if number <= change.record.incidents_seen or not gives_strike(incident):
+            continue
+        change.set(incidents_seen=number)
+        if not (change.record.lacks_storage and incident.cause in STORAGE_CAUSES):
             program = bundles.get(incident.job_id) or incident.job_id
             submitter = submitters.get(incident.job_id)
             new.append(Strike(min(incident.at, now), incident.job_id, incident.attempt, incident.cause, program, submitter))
-            change.set(incidents_seen=number)
             change.log(NodeReason.STRIKE, f"{incident.job_id} failed here ({incident.cause})")  # all users read this, so no error text
     strikes = tuple(strike for strike in (*change.record.strikes, *new) if now - strike.at < STRIKE_LIFE_S)
     change.set(strikes=strikes[-MAX_STRIKES:], losses=tuple(at for at in change.record.losses if now - at < FLAP_WINDOW_S))

@@ -11,33 +11,41 @@ from orchestrator.core.model import Job, Node, NodeState, Wish, World
 from orchestrator.core.nodes.checks import awaits_first_check, jobs_wait
 from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.core.nodes.renaming import find_former, inherit
+from orchestrator.core.nodes.shared_storage import StorageProof, awaits_proof
 from orchestrator.core.nodes.suspects import FLAPS, barred_projects
 from orchestrator.core.resources import Need, holds, need_per_node, room
 from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.states import Desired
 
 NAMED = 3  # nodes in a message
+NOT_SHARED = "left out, because the storage is not shared there, see `keepstep node list`"
 
 
-def apply_cordons(world: World, records: Mapping[str, NodeRecord], now: float, monitored: bool = False) -> World:
-    """Return ``world`` with the wishes and checks in ``records``. ``monitored``: new nodes will get a check."""
+def apply_cordons(
+    world: World, records: Mapping[str, NodeRecord], now: float, monitored: bool = False, proofs: Mapping[str, StorageProof] | None = None
+) -> World:
+    """Return ``world`` with the wishes and checks in ``records``. ``monitored``: new nodes will get a check. ``proofs``: by id."""
     if world.nodes is None:
         return world
     renamed = {name: inherit(name, former) for name, former in find_former(records, world.nodes).items()}  # if that is not saved yet
     known = [(node, records.get(node.name) or renamed.get(node.name)) for node in world.nodes]
     nodes = tuple(replace(node, wish=record.wish, deadline=record.deadline) if record and record.cordon else node for node, record in known)
     in_check = frozenset(node.id for node, r in known if r and (jobs_wait(r, now) or (monitored and awaits_first_check(r, now))))
+    in_check |= {node.id for node, r in known if r and proofs and awaits_proof(r, proofs.get(node.id), now)}
+    without_storage = frozenset(node.id for node, r in known if r and r.lacks_storage)
+    nodes = tuple(replace(n, wish=Wish.CORDONED) if n.id in without_storage and n.wish is Wish.SCHEDULABLE else n for n in nodes)
     sick = {node.id: r.automatic.reason for node, r in known if r and r.automatic and r.automatic.wish is Wish.DRAINING}
     barred: dict[str, set[str]] = {}
     for record in records.values():
         for project in barred_projects(record, now):
             barred.setdefault(project, set()).update(worker.id for worker in record.workers)
-    return replace(world, nodes=nodes, in_check=in_check, sick=sick, barred=barred)
+    return replace(world, nodes=nodes, in_check=in_check, sick=sick, barred=barred, without_storage=without_storage)
 
 
 def find_needed(records: Collection[NodeRecord], jobs: Iterable[Job]) -> set[str]:
     """Return the names of flapping or automatically cordoned nodes without which a job lacks nodes, or has none to fall back on."""
     usable = [record for record in records if record.is_worker and record.manual is None and record.notice is None]
+    usable = [record for record in usable if not record.lacks_storage]
     doubtful = {record.name: record.workers for record in usable if record.automatic or len(record.losses) >= FLAPS}
     needed: set[str] = set()
     if not doubtful:
@@ -65,8 +73,10 @@ def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Jo
     @cache  # many jobs have the same needs
     def preface(need: Need) -> str:
         fitting = [n for n in closed if _suits(n, need)]
+        unshared = _listed([n for n in fitting if n.id in world.without_storage], NOT_SHARED)
+        fitting = [n for n in fitting if n.id not in world.without_storage]
         cordoned = _listed([n for n in fitting if n.wish is not Wish.SCHEDULABLE], "cordoned, see `keepstep node list`")
-        return cordoned + _listed([n for n in fitting if n.wish is Wish.SCHEDULABLE], "in a health check")
+        return unshared + cordoned + _listed([n for n in fitting if n.wish is Wish.SCHEDULABLE], "in a health check")
 
     @cache
     def name_barred(project: str) -> str:

@@ -120,7 +120,7 @@ def test_doctor_finds_folders_that_others_can_replace(open_place: Path) -> None:
 def test_doctor_finds_a_name_that_another_user_has_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     taken = make(tmp_path / "keepstep-0", 0o777)
     os.chown(taken, NOBODY, NOBODY)
-    monkeypatch.setattr(doctor, "SHM", taken)
+    monkeypatch.setattr("workers.health.admission.SHM", taken)
     expected = (f"{taken} belongs to user nobody, so KeepStep cannot keep private files there", f"run `sudo rm -r {taken}`")
     assert found("shared memory", tmp_path) == expected
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.adapters.ray.monitors import common_offset, proven_offset
+from orchestrator.adapters.ray.monitors import common_offset
+from workers.health.admission import proven_offset
 
 
 @pytest.mark.parametrize(("node_time", "received_at", "offset"), [(101, 102, 0), (190, 200, 0), (161, 102, 59), (41, 102, -59)])

@@ -1,0 +1,106 @@
+"""The findings of `keepstep doctor` about nodes: all of them on the server, and its own on a machine that has joined."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from api.joining import membership
+from keepstep.client.errors import SettingsError
+from orchestrator import maintenance
+from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray.existing import check_reachable
+from orchestrator.adapters.ray.node_survey import survey_nodes
+from orchestrator.adapters.storage.home import MARKS
+from orchestrator.errors import Unavailable
+from orchestrator.settings import Settings
+from workers.health.admission import Finding, Problem, run_check
+from workers.health.inspector import examine_machine
+from workers.health.storage_proof import StorageUnusable, not_shared, require_writable
+
+NAMED = 3  # nodes in a row
+ROWS = 3  # for each check and outcome, and one more for all other nodes
+LOST = Finding("answer", False, "it has left the cluster", "start it again, or see `keepstep node get NODE` if it is gone for good")
+
+
+@dataclass(frozen=True)
+class NodesFinding(Finding):
+    """One result that all of ``nodes`` have. ``detail`` has the numbers of the first."""
+
+    nodes: tuple[str, ...] = ()
+
+
+def examine_nodes(settings: Settings) -> list[Finding]:
+    """Check all nodes of the server's cluster. Returns nothing if the built-in cluster does not run."""
+    try:
+        if settings.ray_address is not None:
+            found = survey_nodes(settings.ray_address, {}, settings.storage)
+        elif (cluster := embedded_cluster.find(settings.state_dir)) is not None:
+            found = survey_nodes(cluster.address, cluster.ray_variables, settings.storage)
+        else:
+            return []
+        missing = set(maintenance.worker_names(settings)) - {name for name, _ in found}
+    except (Unavailable, SettingsError, OSError) as error:
+        return [Finding("nodes", False, f"not checked: {error}", "run this beside a running server, with its user and its variables")]
+    return sum_up([*((name, LOST) for name in sorted(missing)), *found])
+
+
+def sum_up(found: Iterable[tuple[str, Finding]]) -> list[Finding]:
+    """Merge the findings of nodes into a few rows for each check. Those that differ only in numbers share a row."""
+    outcomes: dict[tuple[str, bool], dict[str, list[tuple[str, Finding]]]] = {}
+    for node, finding in found:
+        alike = outcomes.setdefault((finding.name, finding.ok), {})
+        alike.setdefault(re.sub(r"\d+", "", finding.sentence), []).append((node, finding))
+    rows: list[Finding] = []
+    for _, alike in sorted(outcomes.items()):
+        groups = sorted(alike.values(), key=len, reverse=True)
+        others = [one for group in groups[ROWS:] for one in group]
+        rows += [_as_row(group) for group in (*groups[:ROWS], others) if group]
+    return rows
+
+
+def _as_row(group: Sequence[tuple[str, Finding]]) -> NodesFinding:
+    names, first = tuple(dict.fromkeys(name for name, _ in group)), group[0][1]
+    listed = ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")
+    example = "" if all(finding == first for _, finding in group) else f". On {names[0]}"
+    return NodesFinding(f"node {first.name}", first.ok, f"{listed}{example}: {first.detail}", first.remedy, names)
+
+
+def has_joined(settings: Settings) -> bool:
+    return (settings.state_dir / membership.FILE).exists()
+
+
+def examine_member(settings: Settings) -> list[Finding]:
+    """Check a machine that has joined a cluster. It has no login for the server. Raises SettingsError."""
+    member = membership.load(settings.state_dir)
+    return [
+        run_check("node", _check_running, settings),
+        run_check("cluster", _check_head, member.head),
+        run_check("storage", _check_mount, member.storage),
+        *examine_machine(member.machine.gpus),
+    ]
+
+
+def _check_running(settings: Settings) -> str:
+    try:
+        membership.require_no_node(settings.state_dir)
+    except SettingsError:
+        return "`keepstep join` runs. To compare versions, clock, ports and storage, run `keepstep doctor` on the server"
+    raise Problem("this machine has joined a cluster, but its node does not run", "run `keepstep join`, or start keepstep-node.service")
+
+
+def _check_head(address: str) -> str:
+    try:
+        check_reachable(address)
+    except Unavailable as error:
+        raise Problem(str(error), "start `keepstep up` on the first machine, and check the firewall") from error
+    return f"the head at {address} accepts connections"
+
+
+def _check_mount(url: str) -> str:
+    try:
+        require_writable(f"{url.rstrip('/')}/{MARKS}")
+    except StorageUnusable as error:
+        raise not_shared(url, str(error)) from None
+    return f"{url} is writable. Only the server can verify that it is shared"

@@ -1,0 +1,136 @@
+"""Runs the checks of `keepstep doctor` on all nodes at once. A new process does it, and Ray ends its actors with it."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
+from typing import Any
+
+from orchestrator.adapters.ray.session import connect
+from orchestrator.adapters.storage.node_proofs import challenge_node
+from orchestrator.core.model import Node, NodeState
+from orchestrator.errors import Unavailable
+from workers.health.admission import Finding, Problem, check_clock, own_versions, run_check
+from workers.health.inspector import Inspector
+from workers.health.storage_proof import StorageUnusable, not_shared
+from workers.system.clock import SteadyClock
+
+CONNECT_S, START_S, CHECKS_S = 60.0, 60.0, 180.0
+AT_ONCE = 100
+SILENT_REMEDY = "check its load, that all its TCP ports are open to the cluster, and that it has the server's version of KeepStep"
+SILENT = Finding("answer", False, "it did not run the checks", SILENT_REMEDY)
+
+
+def survey_nodes(address: str, variables: Mapping[str, str], storage: str) -> list[tuple[str, Finding]]:
+    """Return each finding with the name of its node. ``variables``: see ``session.connect``. Raises Unavailable."""
+    order, limit_s = json.dumps([address, dict(variables), storage]), CONNECT_S + START_S + CHECKS_S
+    command = [sys.executable, "-P", "-m", __name__]
+    try:
+        done = subprocess.run(command, input=order, capture_output=True, text=True, timeout=limit_s, check=False)
+    except subprocess.TimeoutExpired:
+        raise Unavailable(f"ray: no answer within {limit_s:g} s") from None
+    if done.returncode:
+        raise Unavailable(" ".join(done.stdout.split())[:300] or f"ray: the driver ended with exit code {done.returncode}")
+    return [(name, Finding(**finding)) for name, finding in json.loads(done.stdout)]
+
+
+class Survey:
+    """Needs ``session.connect``. Each node tests its ports with the head and with one neighbor, so its work stays the same."""
+
+    def __init__(self, nodes: Sequence[Node], storage: str) -> None:
+        import ray
+        from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+        self._nodes, self._storage, self._versions = nodes, storage, own_versions()
+        inspector: Any = ray.remote(num_cpus=0, max_concurrency=AT_ONCE)(Inspector)
+        self._actors = {
+            n.id: inspector.options(scheduling_strategy=NodeAffinitySchedulingStrategy(n.id, soft=False)).remote() for n in nodes
+        }
+        self._deadline = time.monotonic() + START_S
+        self._ports: dict[str, list[int]] = {}
+
+    def run(self) -> list[tuple[str, Finding]]:
+        for node, call in [(node, self._actors[node.id].listen.remote(node.address)) for node in self._nodes]:
+            with suppress(Problem):
+                self._ports[node.id] = self._get(call)
+        self._deadline = time.monotonic() + CHECKS_S
+        answering = [node for node in self._nodes if node.id in self._ports]
+        head = next((node for node in answering if node.head), None)
+        with ThreadPoolExecutor(AT_ONCE) as pool:
+            results = pool.map(partial(self._examine, head), answering, [*answering[1:], *answering[:1]])
+            found = [(node.name, finding) for node, findings in zip(answering, results, strict=True) for finding in findings]
+        return [(node.name, SILENT) for node in self._nodes if node.id not in self._ports] + found
+
+    def _examine(self, head: Node | None, node: Node, neighbor: Node) -> list[Finding]:
+        try:
+            local = self._get(self._actors[node.id].examine.remote(self._versions, node.gpus))
+        except Problem:
+            return [SILENT]
+        return [
+            *(finding for finding in local if node.cpus > 0 or finding.name == "versions"),  # the others are about training
+            run_check("clock", self._check_clock, node),
+            run_check("storage", self._check_storage, node),
+            run_check("ports", self._check_ports, node, head or neighbor, neighbor),
+        ]
+
+    def _check_clock(self, node: Node) -> str:
+        sent_at = time.time()
+        return check_clock(sent_at, self._get(self._actors[node.id].read_clock.remote()), time.time())
+
+    def _check_storage(self, node: Node) -> str:
+        url = self._storage
+        try:
+            why = challenge_node(url, lambda nonce: self._get(self._actors[node.id].respond.remote(url, nonce)))
+        except StorageUnusable as error:
+            raise Problem(
+                f"not checked, because the server cannot use {url} ({error})", "repair the storage, or set KEEPSTEP_STORAGE"
+            ) from None
+        if why is not None:
+            raise not_shared(url, why)
+        return f"{url} is shared with the server"
+
+    def _check_ports(self, node: Node, head: Node, neighbor: Node) -> str:
+        for source, target in ((node, head), (head, node), (neighbor, node)):
+            found = self._get(self._actors[source.id].connect.remote(target.address, self._ports[target.id], source.name))
+            if not found.ok:
+                raise Problem(found.detail, found.remedy)
+        return "open in both directions"
+
+    def _get(self, call: Any) -> Any:
+        import ray
+
+        try:
+            return ray.get(call, timeout=max(0.0, self._deadline - time.monotonic()))
+        except ray.exceptions.RayError:
+            raise Problem(SILENT.detail, SILENT_REMEDY) from None
+
+
+def _survey(address: str, variables: Mapping[str, str], storage: str) -> list[tuple[str, Finding]]:
+    connect(address, variables)
+    from orchestrator.adapters.ray.nodes import RayNodes  # imports Ray, which needs the settings of ``connect``
+
+    nodes = [node for node in RayNodes(SteadyClock(), here=True).nodes() if node.state is NodeState.READY]
+    return Survey([node for node in nodes if node.cpus > 0 or node.head], storage).run()
+
+
+def main() -> None:
+    answers = os.fdopen(os.dup(1), "w")
+    os.dup2(2, 1)  # Ray prints to stdout
+    try:
+        text, code = json.dumps([(name, asdict(finding)) for name, finding in _survey(*json.load(sys.stdin))]), 0
+    except Exception as error:
+        text, code = str(error), 1
+    print(text, file=answers, flush=True)
+    os._exit(code)  # a thread may still wait for Ray
+
+
+if __name__ == "__main__":
+    main()

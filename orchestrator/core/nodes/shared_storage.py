@@ -1,0 +1,68 @@
+"""Keeps jobs off nodes that do not share the server's storage. PURE.
+
+Invariants: this is not a cordon, so it moves no job, does not count for the breaker, and ends with the first proof that passes; a proof
+without a result changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass
+
+from orchestrator.core.nodes.records import NodeChange, NodeReason, NodeRecord, ServerCondition
+from orchestrator.core.nodes.suspects import STORAGE_CAUSES
+from workers.contract.health import CheckStatus, HealthAction, HealthReport
+
+NEW_NODE_S = 300.0  # an older node had its proof from the previous server, so jobs don't wait for another
+NOTICED_WITHIN_S = 120.0  # a mount that hangs takes longest
+
+
+@dataclass(frozen=True)
+class StorageProof:
+    """Whether a node shares the storage. ``status``: None while its first proof runs."""
+
+    status: CheckStatus | None = None
+    message: str = ""
+    remedy: str = ""
+
+
+def occasion(record: NodeRecord | None, report: HealthReport | None) -> Hashable:
+    """Return a value that changes when the node needs a new proof: with its mount, a strike or a check."""
+    last_check = record.last_check if record else None
+    return report.storage_mount if report else "", record.incidents_seen if record else 0, last_check.at if last_check else None
+
+
+def awaits_proof(record: NodeRecord, proof: StorageProof | None, now: float) -> bool:
+    return proof is not None and proof.status is None and abs(now - record.seen_since) < NEW_NODE_S
+
+
+def learn_proof(change: NodeChange, proof: StorageProof | None) -> None:
+    """Begin or end the node's conditions about storage. ``proof``: None if the node needs none."""
+    if not change.record.reachable or (proof is not None and proof.status is None):
+        return
+    if proof is None or proof.status is CheckStatus.PASSED:
+        _end_lack(change)
+        change.set_condition(ServerCondition.STORAGE_UNVERIFIED, None)
+    elif proof.status is CheckStatus.FAILED:
+        _begin_lack(change, proof)
+    elif proof.status is CheckStatus.SKIPPED or not change.record.lacks_storage:
+        _end_lack(change)
+        kind = ServerCondition.STORAGE_UNVERIFIED
+        change.set_condition(kind, kind.condition(HealthAction.RECORD, "NoResult", proof.message, proof.remedy, change.now))
+
+
+def _begin_lack(change: NodeChange, proof: StorageProof) -> None:
+    kind, record = ServerCondition.STORAGE_NOT_SHARED, change.record
+    if not record.lacks_storage:
+        change.log(NodeReason.CONDITION_BEGAN, f"{kind}: {proof.message}")
+        kept = (strike for strike in record.strikes if strike.cause not in STORAGE_CAUSES or change.now - strike.at > NOTICED_WITHIN_S)
+        change.set(strikes=tuple(kept))
+    change.set_condition(kind, kind.condition(HealthAction.WARN, kind.value, proof.message, proof.remedy, change.now))
+    change.set_condition(ServerCondition.STORAGE_UNVERIFIED, None)
+    change.set_condition(ServerCondition.CHECK_FAILED, None, "storage")  # it says the same, and would outlast the repair
+
+
+def _end_lack(change: NodeChange) -> None:
+    if change.record.lacks_storage:
+        change.log(NodeReason.CONDITION_ENDED, ServerCondition.STORAGE_NOT_SHARED.value)
+        change.set_condition(ServerCondition.STORAGE_NOT_SHARED, None)

@@ -1,0 +1,58 @@
+"""The part of `keepstep doctor` that runs on a node, as a Ray actor. It needs no Ray itself."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import ExitStack, closing
+from importlib.util import find_spec
+
+from workers.health import admission, storage_proof
+from workers.health.admission import Finding, Problem, run_check
+from workers.health.coverage import list_unavailable_checks, misses_gpu_faults
+from workers.health.devices import RealDevice
+
+PROBE_S = 20.0
+
+
+def examine_machine(gpus: int | None) -> list[Finding]:
+    """Run the checks that need no other machine. ``gpus``: see ``check_gpus``."""
+    return [
+        run_check("shared memory", admission.check_shared_memory),
+        run_check("GPUs", admission.check_gpus, gpus),
+        run_check("monitoring", check_monitoring, gpus),
+    ]
+
+
+def check_monitoring(gpus: int | None) -> str:
+    """Read this machine as its monitor does. Only unseen faults of offered GPUs are a problem."""
+    with closing(RealDevice(PROBE_S)) as device:
+        while not device.complete:
+            device.poll(time.time())
+            time.sleep(0.05)
+    unavailable = list_unavailable_checks(device.latest, find_spec("torch") is not None)
+    text = f"cannot check {'; '.join(unavailable)}" if unavailable else "all health checks can work"
+    if gpus != 0 and misses_gpu_faults(device.latest):
+        raise Problem(text, "GPU faults go unseen: make sure that the driver works, and let KeepStep's user read /dev/kmsg")
+    return text
+
+
+class Inspector:
+    def __init__(self) -> None:
+        self._listeners = ExitStack()
+
+    def listen(self, address: str) -> list[int]:
+        """Return ports that stay open until this process ends."""
+        return self._listeners.enter_context(admission.listening(address))
+
+    def examine(self, versions: Mapping[str, str], gpus: int) -> list[Finding]:
+        return [run_check("versions", admission.check_versions, versions), *examine_machine(gpus)]
+
+    def read_clock(self) -> float:
+        return time.time()
+
+    def connect(self, host: str, ports: list[int], source: str) -> Finding:
+        return run_check("ports", admission.check_ports, host, ports, source)
+
+    def respond(self, url: str, nonce: str) -> str | None:
+        return storage_proof.respond(url, nonce)
