@@ -22,7 +22,7 @@ from orchestrator.core.actions import EndGroup, JobStep, RemoveGroup, ReviseGrou
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.group_spec import Roots, creation, group_spec
 from orchestrator.core.holds import PAUSE_WITHIN_S, Hold, at_rung
-from orchestrator.core.lost_attempts import ON_PURPOSE, REQUEUED, gained, lose, record_loss_while_leaving, relaunch
+from orchestrator.core.lost_attempts import ON_PURPOSE, REQUEUED, gained, lose, record_loss_while_leaving, refund_failed_start, relaunch
 from orchestrator.core.missing_files import explained
 from orchestrator.core.model import Attempt, GroupView, Job, Presence
 from orchestrator.core.reports import learn, refuse_outdated, tell_problem
@@ -83,9 +83,10 @@ def decide_job(
     problem: str | None = None,
     hold: Hold | None = None,
     must_leave: bool = False,
+    without_storage: frozenset[str] = frozenset(),
 ) -> JobStep:
     """Decide about one job. ``view``: required unless the attempt is ENDED or missing; ``removed``: whether the removal had finished before
-    this observation; ``problem``: why the removal failed."""
+    this observation; ``problem``: why the removal failed; ``without_storage``: see ``World``."""
     d = JobDecision(job, attempt, now, hold, must_leave)
     if attempt is None or attempt.state is AttemptState.ENDED:
         without_group(d)
@@ -94,6 +95,7 @@ def decide_job(
     if job.state.final and attempt.state is not AttemptState.REMOVING:
         d.attempt_is(AttemptState.REMOVING)
     if d.attempt.state is AttemptState.REMOVING:
+        refund_failed_start(d, without_storage)
         _removing(d, view, removed, problem)
         return d.step()
     if view.invalid is not None:

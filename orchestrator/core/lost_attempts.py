@@ -15,6 +15,7 @@ from orchestrator.core.actions import RemoveGroup
 from orchestrator.core.decision import JobDecision
 from orchestrator.core.failure_advice import REPEATED_FAILURE_REASONS
 from orchestrator.core.model import Attempt, Job
+from orchestrator.core.nodes.suspects import LAUNCH_CAUSES
 from orchestrator.core.reports import known_open
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.unsaved_work import unsaved_remark, unsaved_steps
@@ -44,6 +45,14 @@ def lose(d: JobDecision, reason: Reason, message: str, at: float, *, reported: b
     if d.job.state is not JobState.CANCELLING and d.job.desired is Desired.RUN:
         d.job_is(JobState.RECOVERING, Reason.GROUP_LOST, message)
     d.do(RemoveGroup(d.job.id, d.attempt.number))
+
+
+def refund_failed_start(d: JobDecision, without_storage: frozenset[str]) -> None:
+    """Take back the charge for an attempt that could not start, if one of its nodes has turned out to lack the storage."""
+    if any(place.node_id in without_storage for place in d.attempt.nodes):
+        kept = tuple(paid for paid in d.job.failures if paid.cause not in LAUNCH_CAUSES or paid.at < d.attempt.created_at)
+        if len(kept) < len(d.job.failures):
+            d.learn(failures=kept, stalled=max(0, d.job.stalled - 1))
 
 
 def pause_after(job: Job, attempt: Attempt, now: float) -> float:

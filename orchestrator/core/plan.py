@@ -78,7 +78,7 @@ def _decide(job: Job, world: World, now: float, roots: Roots, must_leave: bool) 
     if waits(job) and not held and (attempt is None or attempt.state is AttemptState.ENDED) and without_group.run_limit(job) is None:
         return JobStep(job, attempt, changed=False)  # the rules would change nothing, and a queue may be long
     view, problem = world.groups.get(key), world.removal_problems.get(key)
-    return lifecycle.decide_job(job, attempt, view, key in world.removed, now, roots, problem, held, must_leave)
+    return lifecycle.decide_job(job, attempt, view, key in world.removed, now, roots, problem, held, must_leave, world.without_storage)
 
 
 def _find_victims(world: World, now: float) -> set[tuple[str, int]]:

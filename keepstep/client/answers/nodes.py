@@ -143,7 +143,7 @@ class Node(TypedDict):
     since: Time
     """When the problem or cordon began. For a healthy node, when it joined or was uncordoned."""
     why: str | None
-    """Why it is not healthy."""
+    """Why it is not healthy, or that a healthy node with GPUs has `unavailable_checks`."""
     next_step: str | None
     """What happens next."""
     remedy: str | None

@@ -45,7 +45,7 @@ class _Watched:
 class NodeProofs:
     """Implements ports.StorageProofs. ``ask``: takes a node's id, the URL and a nonce, and returns that node's ``respond``.
 
-    ``is_built_in``: the nodes at the head's address are the server's own processes. ``wake`` is called when a proof has ended."""
+    ``is_built_in``: the nodes at the head's address are the server's own processes. ``wake`` is called after a node's first proof."""
 
     def __init__(self, url: str, ask: Callable[[str, str, str], str | None], is_built_in: bool, wake: Callable[[], None]) -> None:
         self._url, self._ask, self._is_built_in, self._wake = url, ask, is_built_in, wake
@@ -73,7 +73,8 @@ class NodeProofs:
         for _, node_id in due[:room]:
             one = self._nodes[node_id]
             one.occasion, one.call = occasions.get(node_id), start_thread(self._prove, node_id)
-            one.call.add_done_callback(lambda _: self._wake())
+            if one.proof.status is None:
+                one.call.add_done_callback(lambda _: self._wake())
 
     def _judge(self, proof: StorageProof) -> StorageProof:
         if proof.status is CheckStatus.FAILED and not self._nodes_have_access:

@@ -11,14 +11,16 @@ from dataclasses import asdict
 from pathlib import Path
 
 import pytest
+from api.joining import membership
 from cryptography.fernet import Fernet
 from typer.testing import CliRunner
 
-from api.cli import doctor
+from api.cli import doctor, node_doctor
 from keepstep.cli.main import app
 from keepstep.client.finding import ServerRecord
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.ray.network_node import Machine
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.access import UserRole
 from orchestrator.core.projects import Project
@@ -28,6 +30,7 @@ from orchestrator.settings import Settings, access_token, load, secrets_keys
 from orchestrator.state_folder import KEY_FILE
 from tests.api.conftest import Running
 from tests.orchestrator.store.values import new_job, submitted
+from workers.health.admission import Finding
 from workers.system.clock import SteadyClock
 
 
@@ -194,3 +197,25 @@ sys.stdin.read()
     found = next(finding for finding in findings if finding.name == "cluster")
     assert ("runs Ray 2.1.0 on Python 3.9.1, but" if is_other else "runs the same Ray") in found.detail
     assert found.ok is not is_other
+
+
+def test_a_thousand_nodes_take_a_few_rows() -> None:
+    found = [(f"n{n}", Finding("clock", True, "fine")) for n in range(999)] + [("late", Finding("clock", False, "9 s off", "set it"))]
+    found += [(f"n{n}", Finding("ports", False, "x" * (n % 50), "open them")) for n in range(1000)]
+    late, fine, *ports = node_doctor.sum_up(found)
+    assert (late.sentence, fine.detail) == ("late: 9 s off; set it", "n0, n1, n2 and 996 more: fine")
+    assert [len(row.nodes) for row in ports] == [20, 20, 20, 940]
+
+
+@pytest.mark.slow
+def test_nodes_that_cannot_be_asked_are_a_problem(settings: Settings) -> None:
+    (found,) = node_doctor.examine_nodes(load(settings.state_dir, ray_address="127.0.0.1:1"))
+    assert (found.ok, found.detail[:32]) == (False, "not checked: ray: cannot connect")
+
+
+@pytest.mark.slow
+def test_a_machine_that_has_joined_is_not_examined_as_a_server(tmp_path: Path, busy: int) -> None:
+    state = tmp_path / "node"
+    membership.save(state, membership.Membership(head=f"127.0.0.1:{busy}", ray_token="t", storage=str(tmp_path), machine=Machine(gpus=0)))
+    found = {finding.name: finding.ok for finding in doctor.examine_all(load(state))}
+    assert [found.get(name) for name in ("node", "cluster", "storage", "monitoring", "database")] == [False, True, False, True, None]

@@ -252,3 +252,11 @@ def test_old_requests_are_dropped() -> None:
     del fleet.nodes["n0"]
     fleet.look()
     assert fleet.n0.pending_clear is None
+
+
+@pytest.mark.parametrize("gpus", [0, 8])
+def test_unavailable_checks_raise_no_event_and_matter_only_with_gpus(gpus: int) -> None:
+    fleet = Fleet(gpus=gpus)
+    fleet.reports["n0"] = replace(fleet.reports["n0"], unavailable_checks=("disk errors: no log",))
+    fleet.look()
+    assert (fleet.n0.unavailable_checks, fleet.events, bool(fleet.advice.why)) == (("disk errors: no log",), [], bool(gpus))

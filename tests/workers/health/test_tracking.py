@@ -236,3 +236,14 @@ def test_changed_rules_apply_to_conditions_that_hold(node: Node) -> None:
 @pytest.mark.parametrize("text", ["", "[]", '{"real": 1}'])
 def test_a_damaged_memory_is_an_empty_one(text: str) -> None:
     assert load(text) == Memory()
+
+
+def test_an_xid_from_nvml_does_not_count_again_when_the_log_becomes_readable() -> None:
+    node = Node()
+    node.lines.append((node.now - 1, xid(13)))
+    poll = Poll(node.now, str(node.booted_at), node.now, gpu(), xid_events=[xid(13, "from an NVML event")])
+    node.state = tracking.advance(node.state, poll, node.rules)
+    node.restart_monitor()
+    node.now += tracking.BURST_S
+    assert node.poll() == {"XidApplication": "record"}
+    assert "XidRepeated" in node.log(xid(13))

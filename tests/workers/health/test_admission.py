@@ -1,0 +1,64 @@
+"""The checks that `keepstep join` and `keepstep doctor` share."""
+
+from __future__ import annotations
+
+import shutil
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from keepstep.accelerators.vendors import NVIDIA, node_vendor
+from workers.health import admission
+from workers.health.admission import Problem, run_check
+from workers.health.storage_proof import check_storage, respond
+
+
+def test_only_versions_that_differ_are_named() -> None:
+    own = admission.own_versions()
+    assert run_check("", admission.check_versions, own).ok
+    found = run_check("", admission.check_versions, own | {"Ray": "2.1"})
+    assert found.sentence == f"this machine has Ray {own['Ray']}, but the server has Ray 2.1; install Ray 2.1 on this machine"
+
+
+@pytest.mark.parametrize(("their_time", "ok"), [(97, False), (99, True), (159, True), (163, False)])
+def test_a_slow_answer_is_not_a_wrong_clock(their_time: float, ok: bool) -> None:
+    assert run_check("", admission.check_clock, 100, their_time, 160).ok is ok
+
+
+def test_ports() -> None:
+    with admission.listening("127.0.0.1") as ports:
+        admission.check_ports("127.0.0.1", ports)
+    with pytest.raises(Problem, match=f"cannot connect to port {ports[0]} "):
+        admission.check_ports("127.0.0.1", ports)
+
+
+@pytest.mark.skipif(node_vendor() is not None, reason="needs a machine without a GPU driver")
+def test_a_card_without_its_driver_or_library(tmp_path: Path) -> None:
+    assert admission.check_gpus(None, tmp_path) == "no GPU"
+    (card := tmp_path / "bus/pci/devices/0000:3b:00.0").mkdir(parents=True)
+    (card / "vendor").write_text("0x10de\n")
+    (card / "class").write_text("0x030200\n")
+    assert [run_check("", admission.check_gpus, offered, tmp_path).ok for offered in (None, 0)] == [False, True]
+    with pytest.raises(Problem, match="NVML error"):
+        admission.check_driver(NVIDIA, None)
+
+
+@pytest.mark.parametrize(("name", "ok"), [("server", True), ("other", False), ("unmounted", False)])
+def test_a_storage_check_leaves_nothing_behind(tmp_path: Path, name: str, ok: bool) -> None:
+    folders = [tmp_path / "other", tmp_path / "server"]
+    for folder in folders:
+        folder.mkdir()
+    found = run_check("", check_storage, str(tmp_path / name), partial(respond, str(tmp_path / "server")))
+    assert (found.ok, "is not shared" in found.detail, sorted(tmp_path.rglob("*"))) == (ok, not ok, folders)
+
+
+def test_a_mirror_in_one_direction_is_not_shared(tmp_path: Path) -> None:
+    (node := tmp_path / "node").mkdir()
+    with pytest.raises(Problem, match="is not shared"):
+        check_storage(str(node), lambda nonce: respond(str(shutil.copytree(node, tmp_path / "server")), nonce))
+
+
+def test_a_nonce_cannot_name_another_file(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="hexadecimal"):
+        respond(str(tmp_path), "../token")
