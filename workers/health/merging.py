@@ -21,6 +21,8 @@ def merge_reports(reports: Mapping[str, HealthReport]) -> HealthReport:
         memory=add_conditions(each[-1].memory, [report.memory for report in each[:-1]]),
         settled=all(report.settled for report in each),
         notice=next((report.notice for report in reversed(each) if report.notice), None),
+        unavailable_checks=tuple(dict.fromkeys(text for report in each for text in report.unavailable_checks)),
+        storage_mount=",".join(report.storage_mount for report in each),
         parts=tuple(reports.items()),
     )
 

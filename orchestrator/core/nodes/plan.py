@@ -28,7 +28,7 @@ from orchestrator.core.nodes.records import (
     ServerCondition,
     Submitter,
 )
-from orchestrator.core.nodes.shared_storage import StorageProof, learn_proof
+from orchestrator.core.nodes.shared_storage import StorageProof, learn_proofs
 from orchestrator.core.nodes.waiting import find_needed
 from workers.contract.health import CheckResult, HealthReport
 from workers.contract.messages import Incident
@@ -89,7 +89,7 @@ def plan_nodes(world: NodeWorld, now: float) -> NodePlan:
             change.set(pending_clear=None)
         if name in world.checked:
             checks.finish(change, world.checked[name], name in busy)
-        learn_proof(change, world.proofs.get(change.record.seen.id))
+        learn_proofs(change, world.proofs)
         strikes[name] = suspects.add_strikes(change, blamed.get(name, ()), world.bundles, world.submitters)
     needed = find_needed([change.record for change in changes.values()], world.jobs)
     tripped = _cordon_all(changes.values(), world.alarms, needed, now)

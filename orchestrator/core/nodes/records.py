@@ -163,6 +163,7 @@ class NodeRecord:
     pending_clear: PendingClear | None = None
     last_check: Check | None = None
     checks_since_pass: int = 0  # checks in a row that it did not pass
+    storage_tried: tuple[str, ...] = ()  # ids of its workers whose first proof of the storage has ended
     unavailable_checks: tuple[str, ...] = ()  # see ``HealthReport``
 
     @property

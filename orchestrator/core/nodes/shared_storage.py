@@ -6,14 +6,14 @@ without a result changes nothing.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 
 from orchestrator.core.nodes.records import NodeChange, NodeReason, NodeRecord, ServerCondition
 from orchestrator.core.nodes.suspects import STORAGE_CAUSES
 from workers.contract.health import CheckStatus, HealthAction, HealthReport
 
-NEW_NODE_S = 300.0  # an older node had its proof from the previous server, so jobs don't wait for another
+WORST_FIRST = (CheckStatus.FAILED, None, CheckStatus.UNKNOWN, CheckStatus.SKIPPED, CheckStatus.PASSED)
 NOTICED_WITHIN_S = 120.0  # a mount that hangs takes longest
 
 
@@ -32,12 +32,18 @@ def occasion(record: NodeRecord | None, report: HealthReport | None) -> Hashable
     return report.storage_mount if report else "", record.incidents_seen if record else 0, last_check.at if last_check else None
 
 
-def awaits_proof(record: NodeRecord, proof: StorageProof | None, now: float) -> bool:
-    return proof is not None and proof.status is None and abs(now - record.seen_since) < NEW_NODE_S
+def awaits_proof(record: NodeRecord, node_id: str, proofs: Mapping[str, StorageProof]) -> bool:
+    """A new server repeats all proofs, but jobs wait only for a worker's first one."""
+    return node_id in proofs and node_id not in record.storage_tried
 
 
-def learn_proof(change: NodeChange, proof: StorageProof | None) -> None:
-    """Begin or end the node's conditions about storage. ``proof``: None if the node needs none."""
+def learn_proofs(change: NodeChange, proofs: Mapping[str, StorageProof]) -> None:
+    """Begin or end the node's conditions about storage. Its worst worker decides. ``proofs``: by id, of the workers that need one."""
+    own = {worker.id: proofs[worker.id] for worker in change.record.workers if worker.id in proofs}
+    if not (own or change.record.found):
+        return
+    change.set(storage_tried=tuple(node_id for node_id, one in own.items() if one.status or node_id in change.record.storage_tried))
+    proof = min(own.values(), key=lambda one: WORST_FIRST.index(one.status), default=None)
     if not change.record.reachable or (proof is not None and proof.status is None):
         return
     if proof is None or proof.status is CheckStatus.PASSED:

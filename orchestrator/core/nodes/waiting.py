@@ -31,7 +31,7 @@ def apply_cordons(
     known = [(node, records.get(node.name) or renamed.get(node.name)) for node in world.nodes]
     nodes = tuple(replace(node, wish=record.wish, deadline=record.deadline) if record and record.cordon else node for node, record in known)
     in_check = frozenset(node.id for node, r in known if r and (jobs_wait(r, now) or (monitored and awaits_first_check(r, now))))
-    in_check |= {node.id for node, r in known if r and proofs and awaits_proof(r, proofs.get(node.id), now)}
+    in_check |= {node.id for node, r in known if r and proofs and awaits_proof(r, node.id, proofs)}
     without_storage = frozenset(node.id for node, r in known if r and r.lacks_storage)
     nodes = tuple(replace(n, wish=Wish.CORDONED) if n.id in without_storage and n.wish is Wish.SCHEDULABLE else n for n in nodes)
     sick = {node.id: r.automatic.reason for node, r in known if r and r.automatic and r.automatic.wish is Wish.DRAINING}

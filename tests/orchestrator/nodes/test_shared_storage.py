@@ -13,7 +13,7 @@ from keepstep.reasons import Reason
 from orchestrator.adapters.storage import node_proofs
 from orchestrator.adapters.storage.home import MARKS
 from orchestrator.core.model import World
-from orchestrator.core.nodes.shared_storage import NEW_NODE_S, StorageProof, occasion
+from orchestrator.core.nodes.shared_storage import StorageProof, occasion
 from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.plan import plan
 from orchestrator.core.scheduling.queue import decide_queue
@@ -99,7 +99,9 @@ def test_a_node_needs_the_bucket_if_others_have_it() -> None:
 
 def test_a_new_server_and_a_single_machine_delay_no_job(url: str) -> None:
     cluster = Cluster(url)
-    cluster.fleet.now += NEW_NODE_S
+    cluster.until(lambda: not cluster.obstacle)
+    cluster.proofs = dict.fromkeys(cluster.proofs, StorageProof())
+    cluster.fleet.look(proofs=cluster.proofs)
     assert not cluster.obstacle
     built_in = node_proofs.NodeProofs(url, lambda _, url, nonce: respond(url, nonce), True, lambda: None)
     assert built_in.proofs([node("head", head=True), node("n0")], {}) == {}
