@@ -6,6 +6,7 @@ import json
 import os
 import socket
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -38,10 +39,10 @@ def run_doctor(server: Server) -> dict[tuple[str, bool], list[str]]:
     return {(item["name"], item["ok"]): item.get("nodes") for item in json.loads(done.stdout)["items"]}
 
 
-def test_a_node_gets_jobs_only_while_it_shares_the_storage(tmp_path: Path, short_folder: Path) -> None:
+def test_a_node_gets_jobs_only_while_it_shares_the_storage(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    server = Server(tmp_path, KEEPSTEP_RAY_ADDRESS=f"127.0.0.2:{port}", KEEPSTEP_WARM_FRAMEWORKS="off", **RAY)
+    server = Server(tmp_path, KEEPSTEP_RAY_ADDRESS=f"127.0.0.1:{port}", KEEPSTEP_WARM_FRAMEWORKS="off", **RAY)
     server.storage.mkdir(mode=0o700)
     (tmp_path / "health.toml").write_text("start_delay_seconds = 0\npoll_seconds = 1\n")
 
@@ -52,8 +53,9 @@ def test_a_node_gets_jobs_only_while_it_shares_the_storage(tmp_path: Path, short
         return server.get("/nodes/far")
 
     with ExitStack() as stack:
-        stack.enter_context(machine(short_folder / "h", "head", "--address", "127.0.0.2", "--port", str(port)))
-        worker = stack.enter_context(machine(short_folder / "w", "worker", f"127.0.0.2:{port}", "--address", "127.0.0.3", "--name", "far"))
+        short_folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="ks-", dir="/tmp", ignore_cleanup_errors=True)))
+        stack.enter_context(machine(short_folder / "h", "head", "--address", "127.0.0.1", "--port", str(port)))
+        worker = stack.enter_context(machine(short_folder / "w", "worker", f"127.0.0.1:{port}", "--address", "127.0.0.3", "--name", "far"))
         on_node("mount -t tmpfs none $0")
         stack.callback(server.down, force=True)
         server.up(with_size=False)

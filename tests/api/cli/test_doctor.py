@@ -11,11 +11,11 @@ from dataclasses import asdict
 from pathlib import Path
 
 import pytest
-from api.joining import membership
 from cryptography.fernet import Fernet
 from typer.testing import CliRunner
 
 from api.cli import doctor, node_doctor
+from api.joining import membership
 from keepstep.cli.main import app
 from keepstep.client.finding import ServerRecord
 from orchestrator.adapters.db.engine import open_engine

@@ -9,9 +9,11 @@ from pathlib import Path
 import pytest
 
 from keepstep.accelerators.vendors import NVIDIA, node_vendor
+from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
+from workers.checkpoint.storage import open_folder
 from workers.health import admission
 from workers.health.admission import Problem, run_check
-from workers.health.storage_proof import check_storage, respond
+from workers.health.storage_proof import check_storage, respond, respond_in_child
 
 
 def test_only_versions_that_differ_are_named() -> None:
@@ -62,3 +64,11 @@ def test_a_mirror_in_one_direction_is_not_shared(tmp_path: Path) -> None:
 def test_a_nonce_cannot_name_another_file(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="hexadecimal"):
         respond(str(tmp_path), "../token")
+
+
+@pytest.mark.slow
+def test_a_bucket(s3_url: str) -> None:
+    check_storage(s3_url, partial(respond_in_child, s3_url))
+    with pytest.raises(Problem, match="is not shared"):
+        check_storage(s3_url, partial(respond, "s3://bucket/other"))
+    assert open_folder(s3_url).files() == []
