@@ -33,7 +33,7 @@ print("the child ended by", signal.Signals(-child.wait()).name)
 def run_in_image(image: str, folder: Path, *commands: str) -> str:
     """Run commands as the steps of a build, which needs no container runtime."""
     (folder / "Dockerfile").write_text("\nRUN ".join([f"FROM {image}", *commands]))
-    return podman("build", "--quiet", "--no-cache", "--isolation=chroot", folder)
+    return podman("build", "--no-cache", "--isolation=chroot", folder)
 
 
 def list_layers(image: str) -> list[str]:
