@@ -33,7 +33,6 @@ from orchestrator.settings import Settings, access_token
 from workers.health import admission, storage_proof
 from workers.health.admission import Problem, run_check
 
-CLOSED = "cannot_join"
 ON_LOOPBACK = "this cluster is closed to other machines; stop the server, and run `keepstep up --host ADDRESS` with its machine's address"
 EXTERNAL = "this server uses an existing Ray cluster; add machines with the tool that has started it, or with `keepstep worker`"
 WITHOUT_TLS = "the cluster's secret needs TLS; run `keepstep up --host ADDRESS`, and connect to it without a proxy"
@@ -59,9 +58,9 @@ class JoinGate:
     def require_open(self, scheme: str = "https") -> None:
         """Raise Refused unless machines can join."""
         if self._settings.cluster_host is None:
-            raise Refused(CLOSED, EXTERNAL if self._settings.ray_address else ON_LOOPBACK)
+            raise Refused("cannot_join", EXTERNAL if self._settings.ray_address else ON_LOOPBACK)
         if not self._pin or scheme != "https":
-            raise Refused(CLOSED, WITHOUT_TLS)
+            raise Refused("cannot_join", WITHOUT_TLS)
 
     def invite(self, lifetime_s: float = LIFETIME_S, issuer: str = "") -> Invitation:
         """``issuer``: see JoinToken. Raises Refused."""
@@ -118,7 +117,7 @@ class JoinGate:
 def gate_of(request: Request) -> JoinGate:
     """Return the gate of the server that answers ``request``. Raises Refused if it has none."""
     if request.app.state.join_gate is None:
-        raise Refused(CLOSED, ON_LOOPBACK)
+        raise Refused("cannot_join", ON_LOOPBACK)
     return cast(JoinGate, request.app.state.join_gate)
 
 
