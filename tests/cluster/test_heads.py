@@ -229,7 +229,7 @@ def test_the_embedded_head_dies_under_a_job_and_both_come_back_by_themselves(own
     after = wait_for(
         "Ray has all its resources", lambda: (view := ray_view(own_server.state_dir / "cluster.json"))["free"] == view["total"] and view, 20
     )
-    assert sorted(r.get("CPU", 0) for r in after["total"].values()) == before
+    assert sorted(r.get("CPU", 0) for r in after["total"].values()) == [0, *before]  # Ray also lists its head
     assert after["actors"] == after["placement_groups"] == []
 
 

@@ -27,7 +27,7 @@ from workers.health.memory import load
 from workers.health.monitor import Answer, NodeMonitor, conditions_in
 from workers.health.recording import Recording
 from workers.health.rules import HealthConfig
-from workers.health.tracking import warning
+from workers.health.tracking import Rules, warning
 from workers.system.node_tasks import start_on_node
 
 _log = logging.getLogger(__name__)
@@ -91,6 +91,12 @@ def report_machine(workers: Sequence[Watched]) -> HealthReport | None:
         message, remedy = "Different machines have this name, so they share cordons and faults", "Give each its own host name or --name."
         merged = replace(merged, conditions=(*merged.conditions, warning(NAME_SHARED, message, since, remedy)))
     return replace(merged, settled=merged.settled and len(reports) == len(workers))
+
+
+def pass_on_faults(gone: HealthReport, heir: HealthReport, rules: Rules) -> HealthReport:
+    """Return a worker's report with the conditions of a sibling that has left. A latched fault must outlive its container."""
+    memory = merging.add_conditions(heir.memory, [gone.memory])
+    return replace(heir, conditions=conditions_in(load(memory), rules), memory=memory, settled=False)
 
 
 class RayMonitors:
@@ -236,18 +242,11 @@ class RayMonitors:
             machines.setdefault(node.name, []).append(node)
         for gone in (node for node_id, node in self._nodes.items() if node_id not in nodes):
             self._end(gone)
-            for heir in machines.get(gone.name, ()):
-                self._pass_on_faults(gone, heir)
+            if gone.report is not None and any(one.latched for one in gone.report.conditions):
+                for heir in machines.get(gone.name, ()):
+                    self._end(heir)  # its next monitor starts from this report
+                    heir.report = pass_on_faults(gone.report, heir.report or gone.report, self._config.rules)
         self._nodes, self._machines = nodes, machines
-
-    def _pass_on_faults(self, gone: Watched, heir: Watched) -> None:
-        """Restart a sibling's monitor with the latched conditions of a worker that has left. They must outlive its container."""
-        if gone.report is None or not any(one.latched for one in gone.report.conditions):
-            return
-        self._end(heir)
-        own = heir.report or gone.report
-        memory = merging.add_conditions(own.memory, [gone.report.memory])
-        heir.report = replace(own, conditions=conditions_in(load(memory), self._config.rules), memory=memory, settled=False)
 
     def _start(self, node: Watched, wanted: Wanted) -> None:
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy

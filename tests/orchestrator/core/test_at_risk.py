@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import astuple
+from dataclasses import astuple, replace
 
 import pytest
 
+from keepstep.client.losses import loss_text
 from orchestrator.core.at_risk import at_risk
 from orchestrator.core.lifecycle import decide_job
-from orchestrator.core.pace import Pace, Progress
+from orchestrator.core.pace import Behind, Pace, Progress
 from orchestrator.core.states import JobState
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, seen
 from tests.workers.make import rank
@@ -33,3 +34,10 @@ def test_losses(nodes: list[SafeSteps | None], checkpoint: int | None, expected:
     view = seen(ranks=tuple(rank(number, safe=safe) for number, safe in enumerate(nodes)), step=40, checkpoint_step=checkpoint)
     running = decide_job(job(JobState.RUNNING, attempt=1, started_at=NOW - 80, pace=TWO_S), attempt(), view, False, NOW, ROOTS).job
     assert [*map(astuple, at_risk(running) or ())] == [(*loss, False) for loss in expected]
+
+
+@pytest.mark.parametrize(("machines", "survives"), [("aa", False), ("aab", False), ("aabb", True), ("ab", True)])
+def test_a_job_says_if_it_cannot_survive_the_loss_of_a_machine(machines: str, survives: bool) -> None:
+    ranks = [rank(number, safe=SafeSteps(40, 40, 40), node_name=name) for number, name in enumerate(machines)]
+    _, loss = at_risk(job(JobState.RUNNING, attempt=1, step=40, pace=replace(TWO_S, behind=Behind.of(ranks))))
+    assert (loss.source == "peer", "share one machine" not in loss_text(*astuple(loss))) == (survives, survives)

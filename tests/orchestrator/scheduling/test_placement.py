@@ -181,3 +181,18 @@ def test_far_back_in_the_queue_a_start_changes_few_messages() -> None:
     assert before["j099"].message.endswith("position 100 in the queue")
     assert before["j249"].message.endswith("at least 200 jobs are ahead of it in the queue")
     assert [job.id for job in jobs[101:] if before[job.id] != after[job.id]] == ["j200"]
+
+
+@pytest.mark.parametrize(
+    ("count", "options", "chosen"),
+    [
+        (2, {}, "a1 b1"),
+        (4, {}, "a1 b1 a2 b2"),
+        (1, {"machines": ("a", "a", "b")}, "b1"),
+        (2, {"avoided": ("a1",)}, "a2 b1"),
+        (2, {"preferred": ("a1", "a2")}, "a1 a2"),  # they have its snapshots
+    ],
+)
+def test_a_job_spreads_over_machines(count: int, options: dict[str, Any], chosen: str) -> None:
+    pool = Pool([NodeRoom(node_id, {CPUS: 1}, {CPUS: 1}, node_id[0]) for node_id in ("a1", "a2", "a3", "b1", "b2")])
+    assert pool.take(Need(((CPUS, 1),), Selector()), count, **options) == chosen.split()

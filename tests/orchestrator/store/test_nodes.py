@@ -17,6 +17,7 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import NODES
 from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Node, World
+from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.scheduling.queue import decide_queue
 from orchestrator.errors import Conflict, LeaseLost
 from orchestrator.loop.node_pass import MAX_CALLS, NodePass
@@ -158,3 +159,30 @@ def test_only_independent_jobs_cordon_a_node(sqlite_store: SqlStore, cause: str,
         site.look()
         site.clock.at += 100
     assert site.look().nodes[0].wish == wish
+
+
+@pytest.mark.parametrize("old", ["10.0.0.1", "local-1"])
+@pytest.mark.parametrize("person_is_first", [False, True])
+def test_a_machine_keeps_its_record_when_it_gets_its_hosts_name(engine: Engine, old: str, person_is_first: bool) -> None:
+    site = Site(engine)
+    site.listed, site.sick = (node(old),), {old}
+    site.look()
+    site.service.cordon(old, "new fan")
+    history = site.store.history(old, 100)
+    site.listed = (node("head", cpus=0, head=True), node("gpu-1"))
+    assert apply_cordons(World((), {}, {}, site.listed), site.store.records(), 0).nodes[1].wish == "draining"
+    if person_is_first:
+        site.service.check("10.0.0.1", "is it well?")
+    assert site.look().nodes[1].wish == "draining"
+    (record,) = site.service.stored_records()
+    assert (record.name, record.manual.reason, record.reported) == ("gpu-1", "new fan", (fault(),))
+    assert site.store.history("gpu-1", 100)[: len(history)] == [replace(event, node="gpu-1") for event in history]
+
+
+def test_all_workers_of_a_machine_are_stored_and_listed(engine: Engine) -> None:
+    site = Site(engine)
+    site.listed = tuple(replace(node(node_id, cpus=cpus), name="gpu-1") for node_id, cpus in (("a", 2), ("b", 6), ("api", 0)))
+    site.look()
+    assert site.service.cordon("a", "new fan").record.seen.id == "a"
+    assert [(view.record.seen.cpus, view.advice.status) for view in site.service.nodes()] == [(2, "cordoned"), (6, "cordoned")]
+    assert [worker.id for worker in SqlNodes(engine).records()["gpu-1"].workers] == ["a", "b"]

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import combinations_with_replacement
 
 import pytest
 
 from keepstep.snapshot.neighbor import InboxAddress
 from orchestrator.core.scheduling.pool import NodeRoom, Pool
 from tests.workers.make import spec
+from workers.contract.machines import is_concentrated
+from workers.contract.messages import NodePlace
 from workers.policy.parity_groups import covered_members, parity_groups
 
 PORTS = [InboxAddress("host", number, "token") for number in range(8)]
@@ -53,3 +56,15 @@ def test_each_stripe_of_a_node_has_another_holder_and_serving_ranks_have_none() 
         [(), (0, 1)],
         [(0, 1), (2,)],
     ]
+
+
+@pytest.mark.parametrize("nodes", range(2, 9))
+def test_partners_share_a_machine_only_if_it_has_most_nodes(nodes: int) -> None:
+    for names in combinations_with_replacement("abcd", nodes):
+        job = replace(spec(nodes=nodes), nodes=tuple(NodePlace(10 + at, f"n{at}", name) for at, name in enumerate(names)))
+        groups = parity_groups([""] * nodes, names)
+        pairs = [(at, job.positions[job.neighbor(index, 1)]) for at, index in enumerate(job.lineup)]
+        assert min(map(len, groups)) > 1
+        assert sorted(holder for _, holder in pairs) == list(range(nodes))
+        for partners in (groups, pairs):
+            assert any(len({names[at] for at in group}) < len(group) for group in partners) == is_concentrated(names), names
