@@ -186,6 +186,7 @@ def _ended(d: JobDecision, seen: ObservedGroup) -> bool:
     if report is None or report.outcome is None:
         return False
     ended_at = report.ended_at or d.now
+    d.learn_attempt(intake=replace(d.attempt.intake, all_ranks_ended=report.all_ranks_ended))
     asked = d.job.state is JobState.CANCELLING or d.job.desired is Desired.CANCEL or d.attempt.reason == Reason.RUN_TIMEOUT
     if report.reason in REQUEUED and not asked:
         record_loss_while_leaving(d, report)
@@ -418,10 +419,11 @@ def _removing(d: JobDecision, view: GroupView, removed: bool, problem: str | Non
     out_of_reach = view.presence is Presence.ABSENT and view.absence is not None and view.absence.out_of_reach
     if attempt.reason == Reason.TAKEN_DOWN and has_no_ranks_left(job, attempt):
         out_of_reach = False
+    may_have_ranks = attempt.outcome is not Outcome.SUCCEEDED and not attempt.intake.all_ranks_ended
     cancelled_late = job.desired is Desired.CANCEL and unsettled and not job.state.final and job.state is not JobState.CANCELLING
     if cancelled_late:
         d.job_is(JobState.CANCELLING, Reason.CANCEL_REQUESTED, "cancel requested; removing its resources")
-    elif out_of_reach and attempt.outcome is not Outcome.SUCCEEDED and not _is_over(d, view) and problem is None:
+    elif out_of_reach and may_have_ranks and not _is_over(d, view) and problem is None:
         # Everything reachable is removed. The rest ends on its own, and is removed again once it must have ended.
         _not_removed(d, "lost a node; if the node is only disconnected, its ranks end on their own within seconds")
         return

@@ -185,6 +185,7 @@ class ReportIntake:
     event_size: int = 0  # characters that its events take
     problems: tuple[str, ...] = ()  # each has had its event
     awaiting_verdict: tuple[Incident, ...] = ()  # recovered, but the verification of their resume has not ended
+    all_ranks_ended: bool = False  # see ``GroupReport``
 
 
 @dataclass(frozen=True)
@@ -285,6 +286,8 @@ class Node:
     wish: Wish = Wish.SCHEDULABLE
     deadline: float | None = None  # of a drain: the machine goes away then, Unix seconds
     outdated: bool = False  # its KeepStep is too old for this server's jobs. Only known of the head
+    shuts_down: bool = False  # its main process has got SIGTERM
+    stopped_ids: tuple[str, ...] = ()  # of the earlier nodes of its name that shut down in this way
     # Only in a node's record:
     siblings: tuple[Node, ...] = ()  # the machine's other living workers
     overlaps_since: float | None = None  # it joined beside another worker, which may be its dead predecessor

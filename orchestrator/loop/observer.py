@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from orchestrator.core.absence import Absence, Missing
@@ -14,6 +14,7 @@ from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import ClusterGone, Unavailable
 from orchestrator.jobs.secrets import JobSecrets
+from orchestrator.loop.last_reports import LastReports
 from orchestrator.loop.stopwatch import Stopwatch
 from orchestrator.ports import Clock, Groups, Nodes, Store
 
@@ -40,6 +41,7 @@ class Observer:
         self._ranks_may_outlive_ray, self._stopwatch = ranks_may_outlive_ray, Stopwatch(monotonic)
         self._store, self._groups, self._nodes, self._secrets, self._rules = store, groups, nodes, secrets, rules
         self._clock, self._folder_of = clock, folder_of
+        self._last_reports = LastReports()
 
     def world(self, fence: int | None, removed: frozenset[Key] = frozenset(), problems: dict[Key, str] | None = None) -> World:
         """Return the current state. ``fence``: this server's if it leads, None to only read.
@@ -52,8 +54,10 @@ class Observer:
         views = self._views(live, fence)
         silent = any(view.problem is not None for view in views.values())
         nodes = None if silent else self._seen_nodes()  # Ray does not respond: mark jobs now instead of waiting for more calls
+        views = {key: self._placed(view, attempts[key[0]], nodes) for key, view in views.items()}
+        views |= self._find_last_reports(views, jobs, attempts)
         views = validate_views(views, jobs, attempts, self._folder_of, self._clock.now())
-        views = self._stopwatch.time({key: self._placed(view, attempts[key[0]], nodes) for key, view in views.items()}, attempts, fence)
+        views = self._stopwatch.time(views, attempts, fence)
         orphaned_groups = frozenset[Key]() if nodes is None else self._orphaned_groups({job.id: job for job in jobs}, attempts)
         sets = {one.id: one for one in self._store.sets.open()}
         clocks = {one.id: one.set_state.run_s for one in sets.values() if one.set_state}
@@ -93,6 +97,13 @@ class Observer:
         elif self._ranks_may_outlive_ray and not placed <= {node.id for node in nodes if node.state is not NodeState.UNREACHABLE}:
             missing = Missing.NODE
         return replace(view, absence=Absence(missing))
+
+    def _find_last_reports(self, views: dict[Key, GroupView], jobs: Sequence[Job], attempts: dict[str, Attempt]) -> dict[Key, GroupView]:
+        """Return views of the groups that ended before their cluster did, as if their coordinators still answered."""
+        gone = {job_id for (job_id, _), view in views.items() if view.absence and view.absence.missing is Missing.RAY}
+        unheard = (job for job in jobs if job.id in gone and attempts[job.id].state is not AttemptState.REMOVING)
+        reports = self._last_reports.find({(job.id, job.attempt): self._folder_of(job) for job in unheard})
+        return {key: GroupView(Presence.PRESENT, report) for key, report in reports.items()}
 
     def _seen_nodes(self) -> tuple[Node, ...] | None:
         try:

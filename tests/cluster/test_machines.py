@@ -9,17 +9,19 @@ import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import psutil
 import pytest
 
-from tests.cluster.conftest import KEEPSTEP, wait_for
+from tests.cluster.conftest import KEEPSTEP, running, wait_for
+from workers.system.processes import clean_up_groups
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("KEEPSTEP_", "RAY_"))} | {
     "RAY_USE_TLS": "1",
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # or a driver would replace 127.0.0.1 by the address of a network card
     "RAY_AUTH_MODE": "token",
     "RAY_AUTH_TOKEN": "0" * 64,
 }
@@ -29,7 +31,8 @@ ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.sta
 def machine(folder: Path, *words: str) -> Iterator[subprocess.Popen[str]]:
     """Run the command until the context ends. ``folder``: for Ray's files."""
     command = [KEEPSTEP, *words, "--address", "127.0.0.1", "--temp-dir", str(folder), "--json"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=ENVIRONMENT) as process:
+    env = ENVIRONMENT | {"KEEPSTEP_NODE_CACHE": str(folder / "cache")}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=env, process_group=0) as process:
         try:
             yield process
         finally:
@@ -64,6 +67,104 @@ def test_a_machine_joins_and_leaves_as_a_whole(short_folder: Path) -> None:
         head.send_signal(signal.SIGTERM)
         assert head.wait(30) == 0
         wait_for("all its processes have ended", lambda: not any(each.is_running() for each in below), 10)
+
+
+class Machines:
+    """The head "h", the workers "a" and "b", a server, and a job that trains on both workers and writes no checkpoint by itself."""
+
+    def __init__(self, stack: ExitStack, folder: Path) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self._port = free.getsockname()[1]
+        self._folder, self._cluster = folder, f"127.0.0.1:{self._port}"
+        self._stack = stack.enter_context(ExitStack())  # nodes end after the server
+        self.nodes: dict[str, subprocess.Popen[str]] = {}
+        self.start("h")
+        self.start("a", "b")
+        ray = {name: value for name, value in ENVIRONMENT.items() if name.startswith("RAY_")}
+        self.server = stack.enter_context(running(folder / "state", KEEPSTEP_RAY_ADDRESS=self._cluster, **ray))
+        resources = {"nodes": 2, "processes_per_node": 1}
+        checkpoint = {"every_steps": 100_000, "snapshot_every_steps": 1}
+        self.job = self.server.script("keeps_pace", framework="plain", resources=resources, checkpoint=checkpoint)
+        stack.callback(self.lose_memory)
+        self.job.wait_step(3)
+
+    def start(self, *names: str) -> None:
+        for name in names:
+            words = ("head", "--port", str(self._port)) if name == "h" else ("worker", self._cluster, "--cpus", "1")
+            self.nodes[name] = self._stack.enter_context(machine(self._folder / name, *words, "--name", name))
+            self._stack.callback(self.nodes[name].kill)
+        for name in names:
+            assert self.nodes[name].stdout.readline(), self.nodes[name].communicate()
+
+    def lose_memory(self) -> None:
+        clean_up_groups([f"{self.job.id}.{attempt}" for attempt in (1, 2, 3)])
+
+    def assert_drained(self, name: str) -> None:
+        said = self.nodes[name].communicate(timeout=120)[1]
+        assert (self.nodes[name].returncode, "may repeat" in said) == (0, False), said
+
+    def wait_for_new_steps(self) -> None:
+        self.job.wait_step(self.job.noted(0)[-1] + 3, 150)
+
+
+@pytest.fixture
+def machines(short_folder: Path) -> Iterator[Machines]:
+    with ExitStack() as stack:
+        started = Machines(stack, short_folder)
+        yield started
+        started.server.post(f"/jobs/{started.job.id}/cancel", {"force": True})
+        started.job.wait()
+
+
+def test_stopping_a_worker_and_then_everything_loses_no_step(machines: Machines) -> None:
+    job, server = machines.job, machines.server
+    os.killpg(machines.nodes["a"].pid, signal.SIGINT)  # as a terminal does
+    machines.assert_drained("a")
+    assert job.wait_state("PENDING")["checkpoint_step"] == job.noted(0)[-1]
+    wait_for("it is shut down", lambda: [one["type"] for one in server.get("/nodes/a")["conditions"]] == ["ShutDown"])
+    machines.start("a")
+    machines.wait_for_new_steps()
+
+    server.kill()
+    for node in machines.nodes.values():
+        node.terminate()
+    for name in machines.nodes:
+        machines.assert_drained(name)
+    machines.lose_memory()
+    machines.start("h")
+    machines.start("a", "b")
+    server.up()
+    machines.wait_for_new_steps()
+
+    assert (job.get()["attempt"], job.items("incidents")) == (3, [])
+    assert len(job.messages("Preempted", "its last step")) == 2
+    for steps in map(job.noted, (0, 1)):
+        assert steps == list(range(1, len(steps) + 1))
+
+
+@pytest.mark.exhaustive
+def test_jobs_save_for_the_head_and_continue_with_the_next_one(machines: Machines) -> None:
+    machines.nodes["h"].terminate()
+    machines.assert_drained("h")
+    machines.start("h")
+    machines.wait_for_new_steps()
+    steps = machines.job.noted(0)
+    assert (machines.job.get()["attempt"], machines.job.items("incidents"), steps) == (2, [], list(range(1, len(steps) + 1)))
+
+
+@pytest.mark.exhaustive
+def test_snapshots_outlast_a_reboot_while_the_head_is_lost(machines: Machines) -> None:
+    machines.nodes["h"].kill()
+    for name in "ab":
+        machines.nodes[name].terminate()
+    for name in "ab":
+        assert f"copying the snapshots of {machines.job.id}" in machines.nodes[name].communicate(timeout=120)[1]
+    machines.lose_memory()
+    machines.start("h")
+    machines.start("a", "b")
+    machines.wait_for_new_steps()
+    incident = machines.job.recovered(1)
+    assert (incident["restored_from"], incident["lost_steps"] <= 1) == ("memory", True)
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant, NodePlace, StaleServer
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
+from workers.policy.group import Shutdown, Stage
 
 Key = tuple[str, int]
 NODE_CPUS = 4.0
@@ -35,6 +36,7 @@ class SimCluster:
         self.draining: set[str] = set()
         self.cordoned: set[str] = set()
         self.deadlines: dict[str, float] = {}  # of draining nodes
+        self.shutdowns: dict[str, Shutdown] = {}  # by node; it goes down when no group needs it, or at its deadline
         self.demand: Demand = ()
         self.cuts_off = dice.random.random() < 0.5  # what runs on a lost node goes on for a while
         self.cut_off: dict[tuple[Key, str], float] = {}  # until when something of a group runs on such a node, or until that is back
@@ -59,6 +61,7 @@ class SimCluster:
         for call in due:
             call()
         self.down |= {node for node, since in self.unplugged.items() if now - since > NOTICED_S}
+        self.down |= {node for node, shutdown in self.shutdowns.items() if now >= shutdown.deadline or not self._is_needed(node)}
         self.unplugged = {node: since for node, since in self.unplugged.items() if node not in self.down}
         for key in sorted(self.groups):
             group = self.groups[key]
@@ -70,6 +73,10 @@ class SimCluster:
                 if until := group.node_is(node, node in self.down, node in self.unplugged, now):
                     self.cut_off[key, node] = until
             group.advance(now)
+
+    def _is_needed(self, node: str) -> bool:
+        groups = (group for group in self.groups.values() if group.group.stage is not Stage.ENDED)
+        return any(self.shutdowns[node].is_head or node in {one.node_id for one in g.reserved or g.spec.nodes} for g in groups)
 
     def _fits(self, group: SimGroup) -> bool:
         if any(place.node_id in self.down for place in group.spec.nodes):
@@ -86,6 +93,14 @@ class SimCluster:
 
     # faults that the driver injects
 
+    def terminate(self, node: str, limit_s: float = 200.0) -> None:
+        """Send SIGTERM to a node, or to "head"."""
+        self.shutdowns.setdefault(node, Shutdown(self.clock.now(), self.clock.now() + limit_s, is_head=node == "head"))
+
+    def restart(self, node: str) -> None:
+        del self.shutdowns[node]
+        self.down.discard(node)
+
     def vanish(self, key: Key, keep_snapshots: bool = True) -> None:
         """Ray loses coordinator and placement group; the ranks die with them."""
         self._remove(key, keep_snapshots)
@@ -97,7 +112,7 @@ class SimCluster:
         self._answer()
         used = self._used()
         gpus = {node: 4 if "gpu_type" in self.labels.get(node, {}) else 0 for node in self.node_ids}
-        wishes = dict.fromkeys(self.cordoned, Wish.CORDONED) | dict.fromkeys(self.draining, Wish.DRAINING)
+        wishes = dict.fromkeys(self.cordoned, Wish.CORDONED) | dict.fromkeys((*self.draining, *self.shutdowns), Wish.DRAINING)
         return tuple(
             Node(
                 node, node, "10.0.0.1", NodeState.UNREACHABLE if node in self.down else NodeState.READY, NODE_CPUS, gpus[node], 64.0,
@@ -148,7 +163,7 @@ class SimCluster:
         if older and not late:
             self.violations.append(f"one live group: {key} was made while {older} existed")
         group = self.groups[key] = SimGroup(spec, fence, self.clock.now(), self.dice, self.storage)
-        group.flaws = self.flaws
+        group.flaws, group.shutdowns = self.flaws, self.shutdowns
         self.made.setdefault(key, []).append(group)
         group.watch, group.violations, group.ranks_outlive_node = self.watch, self.violations, self.cuts_off
         if not late:

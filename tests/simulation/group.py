@@ -35,7 +35,7 @@ from workers.policy.actions import (
 )
 from workers.policy.checkpoint_actions import Prune, RequestCheckpoint, SaveCheckpoint, SeparateReplicas, Task, Unpin
 from workers.policy.checkpointing import committing
-from workers.policy.group import Found, Group, Observation, SavedGroup, Stage, Stamp
+from workers.policy.group import Found, Group, Observation, SavedGroup, Shutdown, Stage, Stamp
 from workers.policy.locating import plan_fetches
 from workers.policy.parity_groups import covered_members
 
@@ -55,6 +55,7 @@ class SimGroup:
         self.repeats_as = Verification.DIFFERS if dice.faults and self.rate > 3 else Verification.EXACT
         self.ranks_outlive_node = False
         self.flaws: dict[str | int, str] = {}  # "slow" or "crash", by node id or by rank
+        self.shutdowns: dict[str, Shutdown] = {}
         self.broken_step: int | None = None  # the code after its ``run.step`` raises
         self.broken_signal: int | None = None  # or dies of this
         self.data_away_until = 0.0
@@ -457,7 +458,7 @@ class SimGroup:
         others = tuple(self.everyone[place.index].seen(now) for place in self.group.members[len(self.group.spec.nodes) :])
         released = frozenset(index for index, agent in self.everyone.items() if agent.released)
         tasks, stored = frozenset(self.tasks.running), OutputsResult(self.group.generation)
-        return Observation(agents, self.catalog, tasks=tasks, others=others, released=released, outputs=stored)
+        return Observation(agents, self.catalog, tasks=tasks, others=others, released=released, outputs=stored, shutdowns=self.shutdowns)
 
     def _publish(self, seen: Observation, now: float) -> None:
         new = self.shell.report(seen, now, stored=True)

@@ -460,6 +460,7 @@ class GroupReport:
     resumes: Annotated[tuple[ResumeResult, ...], Limits(200)] = ()  # of this attempt, oldest first
     first_restore: FirstRestore | None = None
     takeover_generation: int | None = None  # of the saved state that this coordinator began with, if any
+    all_ranks_ended: bool = False  # it has ended, and each node has confirmed that no rank is left
     schema: int = SCHEMA
 
     def without_history(self) -> GroupReport:

@@ -52,6 +52,7 @@ from workers.coordinator.checkpoint_listing import Listing
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
 from workers.coordinator.pace import Pace
 from workers.coordinator.shell import FollowsState, Shell
+from workers.coordinator.shutdown_watch import POLL_S, ShutdownWatch
 from workers.coordinator.wiring import wired
 from workers.policy.actions import (
     Action,
@@ -100,6 +101,7 @@ class Coordinator:
         self._lapse_s = 0.0  # stalls that no decision has accounted for yet
         self.checkpoints = CheckpointTasks(spec, self.agents.call, self.agents.each, self._save_progress, self.clock.now, self._pace.wake)
         self._running: dict[Action, asyncio.Task[None]] = {}
+        self._shutdowns = ShutdownWatch(self.clock)
         self._notifier = ChangeNotifier()
         self._tasks = [asyncio.create_task(self._lead()), asyncio.create_task(self._stay_attentive())]
 
@@ -115,6 +117,8 @@ class Coordinator:
         except Exception:
             _log.exception("this coordinator cannot take over the group; Ray starts another one")
             os._exit(1)
+        await self._shutdowns.read(self.group)  # first, so that a node that has just shut down gets no blame
+        self._tasks.append(asyncio.create_task(self._watch_shutdowns()))
         self.agents.track(self.group)
         while not self.agents.closed:
             begun = time.thread_time()
@@ -124,6 +128,16 @@ class Coordinator:
                 _log.exception("the decision failed; trying again in 1 s")
                 look_again_at = self.clock.now() + 1.0
             await self._pace.next_turn(time.thread_time() - begun, None if look_again_at is None else look_again_at - self.clock.now())
+
+    async def _watch_shutdowns(self) -> None:
+        while not self.agents.closed:
+            await asyncio.sleep(POLL_S)
+            await self._shutdowns.read(self.group)
+            if not self._shutdowns.found:
+                continue
+            self._pace.wake()
+            if self.group.stage is Stage.ENDED and await self._shutdowns.confirm_end(self.group, await self.report()):
+                return
 
     async def _stay_attentive(self) -> None:
         while not self.agents.closed:
@@ -178,6 +192,7 @@ class Coordinator:
             outputs=self._outputs,
             last_step=self.listing.last_step,
             released=frozenset(self.agents.released),
+            shutdowns=self._shutdowns.found,
         )
 
     def _save_progress(self) -> SaveProgress | None:

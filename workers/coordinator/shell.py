@@ -20,6 +20,7 @@ from workers.policy.counted_steps import job_step, resumed_step
 from workers.policy.group import AgentSeen, Decision, EndRequest, Found, Group, Observation, SavedGroup, new_group, ranks_of
 from workers.policy.lineup import node_report
 from workers.policy.restart import decide_group
+from workers.policy.shutdowns import have_all_ranks_ended
 
 KEEPERS = 8
 RANKS_PER_SECOND = 256  # in reports to the server, on average
@@ -220,6 +221,7 @@ class Shell:
             first_restore=group.first_restore,
             revision=self.revision,
             takeover_generation=self._takeover_generation,
+            all_ranks_ended=have_all_ranks_ended(group, seen),
             resumes=group.verification.resumes,
             protection=group.protection if self.term else None,
         )

@@ -519,6 +519,15 @@ class Note:
 
 
 @dataclass(frozen=True)
+class Shutdown:
+    """A node has got SIGTERM, and stops by ``deadline``. ``since``: when the coordinator heard of it. Both are on its clock."""
+
+    since: float
+    deadline: float
+    is_head: bool = False
+
+
+@dataclass(frozen=True)
 class Observation:
     """All that a decision is based on. ``catalog``: checkpoints in storage, newest first; None: not read in this recovery yet."""
 
@@ -538,6 +547,7 @@ class Observation:
     released: frozenset[int] = frozenset()  # retired nodes of which nothing is left
     outputs: OutputsResult | None = None
     last_step: LastStep | None = None  # before this generation, if ``incidents.needs_last_step``
+    shutdowns: dict[str, Shutdown] = field(default_factory=dict)  # by node id
     # since the last decision
     results: tuple[Result, ...] = ()  # of checkpoint tasks
     notes: tuple[Note, ...] = ()

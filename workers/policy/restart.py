@@ -63,6 +63,7 @@ from workers.policy.restoring import locate, stage
 from workers.policy.rollback import finish_rollback
 from workers.policy.second_try import settle_errors
 from workers.policy.serving import needed, restart_after, tend_restarts
+from workers.policy.shutdowns import follow_shutdowns, must_save_now
 from workers.policy.starting_over import remember_later_stage, remember_start
 from workers.policy.storage_wait import await_storage, blame_storage
 from workers.policy.vacating import save_and_vacate, started_small, too_few_nodes
@@ -81,6 +82,7 @@ SHORT_OUTAGE_S = 60.0  # a cancel stops waiting for them once the storage has be
 def decide_group(group: Group, seen: Observation, now: float) -> Decision:
     """Return what to do now. ``now`` is Unix time in seconds."""
     turn: Turn
+    group, seen = follow_shutdowns(group, seen, now)
     turn, tasks = take_results(keep_roster(_remember(group, seen, now), seen, now), seen, now)
     turn, naming = compare_replicas(turn, seen, now)
     tasks += naming
@@ -112,6 +114,8 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
         group = end_idle(group, now)
     if group.roster.vacates and group.stage in _BETWEEN_GENERATIONS and not group.roster.untried:  # else its state is on the way
         group = group.go(Stage.SAVING, now)
+    if must_save_now(group, seen, now):
+        group = replace(group.go(Stage.SAVING, now), training=False, stacks_asked_at=None)
     if group.roster.lost and group.stage in _BETWEEN_GENERATIONS:
         return after_loss(group, seen, now)
     if group.stage in (Stage.WARMING, Stage.LAUNCHING, Stage.TRAINING) and (crash := launcher_crash(group, seen, now)):

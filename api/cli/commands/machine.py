@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -54,7 +56,7 @@ def head(
 ) -> None:
     """Connect several machines to a cluster. Run this on one of them, and `keepstep worker` on the others.
 
-    This runs the head of a Ray cluster. If it stops, all jobs start again from their snapshots. Set RAY_USE_TLS=1,
+    This runs the head of a Ray cluster. On SIGTERM or Ctrl-C, all jobs save before it stops. Set RAY_USE_TLS=1,
     RAY_AUTH_MODE=token and the same RAY_AUTH_TOKEN on all machines, or everyone in the network can run programs on them.
     """
     from orchestrator.adapters.ray.network_node import Machine
@@ -76,7 +78,7 @@ def worker(
 ) -> None:
     """Let this machine train jobs. It waits for the cluster of `keepstep head`, and rejoins when that restarts.
 
-    If it stops, its jobs continue from their newest checkpoints, on other machines if there is room.
+    On SIGTERM or Ctrl-C, its jobs save or move first, for at most KEEPSTEP_DRAIN_SECONDS (default 300).
     """
     from api.cli.node_supervisor import NodeOrder, NodeSupervisor
     from orchestrator.adapters.ray.network_node import Machine
@@ -155,6 +157,10 @@ def run_node(machine: Machine, as_json: bool, cluster: str | None = None, port: 
             show.line(f"this machine has joined {running} as {offer.name}, and offers {resources}")
         sys.stdout.flush()
 
+    def say(text: str) -> None:
+        with suppress(OSError):  # Ctrl-C also ends the reader of a pipe
+            print(json.dumps({"detail": text}) if as_json else text, file=sys.stderr, flush=True)
+
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, end)
-    run(machine, stop, ready, cluster, port)
+    run(machine, stop, ready, say, cluster, port)

@@ -326,7 +326,10 @@ def _begin_sweep(keep_snapshots: bool, site: str, keys: list[str]) -> Any:
 
 
 def _swept(task: Any) -> dict[str, list[int]] | None:
-    return ray.get(task) if ray.wait([task], timeout=0)[0] else None
+    try:
+        return ray.get(task) if ray.wait([task], timeout=0)[0] else None
+    except (ray.exceptions.TaskUnschedulableError, ray.exceptions.NodeDiedError, ray.exceptions.WorkerCrashedError):
+        raise Unavailable("a node stopped while KeepStep cleaned up there") from None
 
 
 @contextlib.contextmanager

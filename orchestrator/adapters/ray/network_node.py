@@ -7,8 +7,11 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
+import sys
 import tempfile
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -17,13 +20,18 @@ from typing import Any
 
 from orchestrator.adapters.ray import capacity, node_processes, tls
 from orchestrator.adapters.ray.existing import check_reachable
+from orchestrator.adapters.ray.node_drain import NodeDrain, park_snapshots, put_back_snapshots, read_limit
 from orchestrator.adapters.ray.session import ray_environment
 from orchestrator.adapters.ray.session_folder import SessionFolder
 from orchestrator.errors import Unavailable
+from workers.agent.parking import SnapshotParking
+from workers.preparation.cache import chosen_root
 from workers.system import ray_tls
 from workers.system.private_files import make_private
+from workers.system.processes import SHM
 
 CHECK_INTERVAL_S = 0.5
+PARKING_S = 15.0  # after the deadline of a drain; supervisors wait 30 s
 OBJECT_STORE_BYTES = 200 * 1024**2  # small, because /dev/shm is for snapshots
 SESSIONS = "session_2*"  # Ray's folders, one for each start
 
@@ -58,30 +66,60 @@ class Offer:
     memory_gb: float
 
 
-def run(machine: Machine, stop: threading.Event, ready: Callable[[str, Offer], None], head: str | None = None, port: int = 0) -> None:
-    """Run a node until ``stop`` is set. Calls ``ready`` with the cluster's address when it runs.
+def run(
+    machine: Machine,
+    stop: threading.Event,
+    ready: Callable[[str, Offer], None],
+    say: Callable[[str], None],
+    head: str | None = None,
+    port: int = 0,
+) -> None:
+    """Run a node until ``stop`` is set, then drain it. ``say`` prints a line. Calls ``ready`` with the cluster's address when it runs.
 
     ``head``: host:port of the cluster to join; None: this node is the head of a new one, at ``port``. Raises Unavailable if the cluster
     cannot be reached, or if one of the node's processes ends.
     """
+    drain_s = read_limit()
     if head is not None:
         check_reachable(head)
     for name, value in (ray_environment(None) | {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "5"}).items():
         os.environ.setdefault(name, value)  # before Ray is imported
+    parking = SnapshotParking(machine.name or capacity.machine_name(), SHM, chosen_root())
+    if machine.cpus != 0:
+        put_back_snapshots(parking, say)
+    ended = []
     with _folder(machine.temp_dir) as temp_dir:
         tls.prepare_process(head, machine.address, temp_dir.with_name("worker.pem" if head else "head.pem"))
         node = _start(machine, str(temp_dir), head, port)
         try:
             folder = SessionFolder(temp_dir.parent, Path(node.get_session_dir_path()))
             ready(node.gcs_address, _read_offer(machine, node))
-            while not stop.wait(CHECK_INTERVAL_S):
+            while not stop.wait(CHECK_INTERVAL_S) and not (ended := node.dead_processes()):
                 folder.tend()
-                if ended := node.dead_processes():
-                    kind, process = ended[0]
-                    log = f"; its log is in {node.get_logs_dir_path()}" if machine.temp_dir else ""  # a temporary folder is gone by then
-                    raise Unavailable(f"ray: {kind} ended with exit code {process.returncode}{log}")
+            drain = NodeDrain(node, drain_s, say)
+            if not ended:
+                # Ray's processes block SIGINT, so the first Ctrl-C has spared them.
+                signal.signal(signal.SIGINT, lambda number, _: sys.exit(128 + number))
+                drain.run()
         finally:
             node.kill_all_processes(check_alive=False, allow_graceful=True)
+    if not ended:
+        if machine.cpus != 0:
+            park_snapshots(parking, drain.saved, lambda: time.monotonic() < drain.deadline + PARKING_S, say)
+        return
+    if head is not None and _is_away(head):  # a reboot may come while this node waits for its head, and then no drain runs
+        park_snapshots(parking, set(), lambda: stop.is_set() or _is_away(head), say)
+    kind, process = ended[0]
+    log = f"; its log is in {node.get_logs_dir_path()}" if machine.temp_dir else ""  # a temporary folder is gone by now
+    raise Unavailable(f"ray: {kind} ended with exit code {process.returncode}{log}")
+
+
+def _is_away(head: str) -> bool:
+    try:
+        check_reachable(head)
+    except Unavailable:
+        return True
+    return False
 
 
 def _read_offer(machine: Machine, node: Any) -> Offer:

@@ -18,6 +18,7 @@ from orchestrator.core.nodes.names import name_of_raylet
 from orchestrator.core.resources import CPUS, GPUS, MEMORY, Need
 from orchestrator.core.scheduling.demand import Demand
 from orchestrator.ports import Clock
+from workers.system.shutdown_notices import connected_notices
 
 SHOW_LOST_S = 600.0
 _GIB = 1024**3
@@ -36,6 +37,11 @@ class RayNodes:
     def nodes(self) -> tuple[Node, ...]:
         """Return living and recently lost nodes, the head first, then by name. Raises Unavailable."""
         seen, free = answer(lambda: (ray.nodes(), available_resources_per_node()))
+        stopping = answer(lambda: connected_notices().read(raw["NodeID"] for raw in seen))
+        stopped: dict[str, list[str]] = {}
+        for raw in seen:
+            if not raw["Alive"] and raw["NodeID"] in stopping:
+                stopped.setdefault(name_of_raylet(raw), []).append(raw["NodeID"])
         now = self._clock.now()
         names = {name_of_raylet(raw) for raw in seen if raw["Alive"] and "CPU" in raw["Resources"]}
         nodes = []
@@ -45,6 +51,7 @@ class RayNodes:
             elif now - self._lost_at.setdefault(raw["NodeID"], now) > SHOW_LOST_S or name_of_raylet(raw) in names:
                 continue  # lost for too long, or back under the same name
             node = _node(raw, free.get(raw["NodeID"], {}))
+            node = replace(node, shuts_down=node.id in stopping, stopped_ids=tuple(stopped.get(node.name, ())))
             is_old = node.head and raw["Alive"] and not self._here and self._head_version.is_old(node.id)
             nodes.append(replace(node, outdated=True) if is_old else node)
         return tuple(sorted(nodes, key=lambda node: (not node.head, node.name, node.id)))

@@ -73,6 +73,9 @@ def advise(record: NodeRecord, busy: bool, alarms: Alarms, now: float) -> Advice
     problems = [c for c in record.conditions if c.action is not HealthAction.RECORD]
     if not record.reachable:
         return _lost(record, problems)
+    if record.is_shutting_down:
+        status = NodeStatus.DRAINING if busy else NodeStatus.DRAINED
+        return Advice(status, now, _text("It is shutting down", *_reasons(record)), _text("It stops once its jobs have saved or moved"))
     if record.cordon is not None:
         status = NodeStatus.CORDONED if record.wish is Wish.CORDONED else NodeStatus.DRAINING if busy else NodeStatus.DRAINED
         why = _text(*_reasons(record), *(c.message for c in problems[:1] if record.automatic is None))
@@ -111,6 +114,8 @@ def _lost(record: NodeRecord, problems: list[Condition]) -> Advice:
     following = "It stays cordoned when it rejoins" if record.cordon else "It takes jobs again when it rejoins"
     forget = command("uncordon --force" if record.cordon else "clear", record.name)
     remedy = _text(*(c.remedy for c in problems if c.type == ServerCondition.UNREACHABLE), f"If it is gone for good, run {forget}")
+    if record.is_shut_down:
+        return Advice(NodeStatus.DRAINED, record.seen_since, _text("It was shut down", *_reasons(record)), _text(following), remedy)
     return Advice(NodeStatus.LOST, record.seen_since, _text("It left the cluster", *_reasons(record)), _text(following), remedy)
 
 

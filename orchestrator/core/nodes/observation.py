@@ -9,13 +9,14 @@ from orchestrator.core.model import Node, NodeState, Wish
 from orchestrator.core.nodes.names import HEAD
 from orchestrator.core.nodes.records import CLOUD, DAY, Cordon, NodeChange, NodeReason, NodeRecord, ServerCondition
 from orchestrator.core.nodes.renaming import find_former, inherit
-from workers.contract.health import HealthAction, HealthReport
+from workers.contract.health import HealthAction, HealthReport, Severity
 from workers.contract.names import short_id
 
 OLD_IDS = 3  # kept per node, because an incident may arrive after its node has restarted
 OVERLAP_S = 90.0  # with its default settings, Ray may list a dead node as alive for over a minute
 WITHDRAWN_S = 60.0  # after its deadline; until then, a new monitor may just not have seen the notice yet
 FORGET_S = DAY  # a lost node without a cordon is listed this long
+AWAY = (ServerCondition.UNREACHABLE, ServerCondition.SHUT_DOWN)
 
 
 def observe(records: Mapping[str, NodeRecord], nodes: Sequence[Node], now: float) -> dict[str, NodeChange]:
@@ -47,8 +48,8 @@ def _is_recorded(node: Node, record: NodeRecord | None) -> bool:
 
 def _see(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None:
     old = change.record
-    living = {node.id: node for node in listed if node.state is NodeState.READY}
-    before = old.workers if old.ids and old.reachable else ()
+    living = {node.id: replace(node, stopped_ids=()) if node.stopped_ids else node for node in listed if node.state is NodeState.READY}
+    before = _learn_shutdowns(change, listed) if old.ids and old.reachable else ()
     if new_ids := [node.id for node in listed if node.id not in old.ids]:
         ids = sorted((*old.ids, *new_ids), key=living.__contains__)
         change.set(ids=tuple(ids[-len(listed) - OLD_IDS :]))
@@ -59,20 +60,34 @@ def _see(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None
     change.set(notice=None)  # that machine is gone, and the next one of its name is welcome
     if old.ids and not living and not before:  # it is still lost
         return
-    change.set(seen_since=change.now, found=tuple(one for one in old.found if one.type != ServerCondition.UNREACHABLE))
+    change.set(seen_since=change.now, found=tuple(one for one in old.found if one.type not in AWAY))
     if change.record.seen.is_server:
         return
-    if before and same_cluster:
+    on_purpose = bool(before) and all(worker.shuts_down for worker in before)
+    if before and same_cluster and not on_purpose:
         change.set(losses=(*old.losses, change.now))
         change.log(NodeReason.LOST, "it restarted" if living else "it left the cluster")
     if living:
         change.log(NodeReason.JOINED, f"it joined the cluster from {change.record.seen.address}")
+    elif on_purpose:
+        stopped = ServerCondition.SHUT_DOWN.condition(HealthAction.RECORD, "Sigterm", "It was shut down.", "Start it again.", change.now)
+        change.set_condition(ServerCondition.SHUT_DOWN, replace(stopped, severity=Severity.INFO))
     else:
         last = max(listed, key=lambda node: node.id == old.seen.id, default=None)
         why = "; ".join(last.conditions) if last else "Ray no longer lists it"
         remedy = "Check its power and network, and start its Ray worker again."
         lost = ServerCondition.UNREACHABLE.condition(HealthAction.WARN, "NodeLost", "It left the cluster.", remedy, change.now, why)
         change.set_condition(ServerCondition.UNREACHABLE, lost)
+
+
+def _learn_shutdowns(change: NodeChange, listed: Sequence[Node]) -> Sequence[Node]:
+    """Return the record's workers, with a mark on those that have got SIGTERM since. They may be gone, and even replaced, by now."""
+    stopping = {node.id for node in listed if node.shuts_down}.union(*(node.stopped_ids for node in listed))
+    workers = change.record.workers
+    for worker in workers:
+        if worker.id in stopping and not worker.shuts_down and not worker.is_server:
+            change.log(NodeReason.SHUTDOWN, f"its worker at {worker.address} was asked to stop, so its jobs save or move")
+    return [replace(worker, shuts_down=True) if worker.id in stopping else worker for worker in workers]
 
 
 def _set_workers(change: NodeChange, workers: Sequence[Node]) -> None:
@@ -88,7 +103,7 @@ def _follow_workers(change: NodeChange, before: Sequence[Node], living: Mapping[
     workers = {old.id: _keep_overlap(old, living[old.id], change.now) for old in before if old.id in living}
     workers |= {node.id: _add_worker(change, node) for node in living.values() if node.id not in known}
     successors = set()
-    for gone in (worker for worker in before if worker.id not in living):
+    for gone in (worker for worker in before if worker.id not in living and not worker.shuts_down):
         successor = next((node for node in workers.values() if (node.overlaps_since or 0.0) > (gone.overlaps_since or 0.0)), None)
         if successor is None:
             _miss_worker(change, gone)

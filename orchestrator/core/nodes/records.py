@@ -23,6 +23,7 @@ class ServerCondition(StrEnum):
     """Types of the conditions that the server finds itself. All others come from the node's monitor."""
 
     UNREACHABLE = "Unreachable"
+    SHUT_DOWN = "ShutDown"  # instead of Unreachable, after SIGTERM
     SUSPECT = "Suspect"
     FLAPPING = "Flapping"
     CHECK_FAILED = "CheckFailed"  # one for each check, which is its subject
@@ -42,6 +43,7 @@ class NodeReason(StrEnum):
 
     JOINED = "NodeJoined"
     LOST = "NodeLost"
+    SHUTDOWN = "NodeShutdown"
     CORDONED = "NodeCordoned"
     DRAINING = "NodeDraining"
     UNCORDONED = "NodeUncordoned"
@@ -198,13 +200,22 @@ class NodeRecord:
         return self.seen.state is NodeState.READY
 
     @property
+    def is_shut_down(self) -> bool:
+        """Whether it has left the cluster on purpose."""
+        return any(condition.type == ServerCondition.SHUT_DOWN for condition in self.found)
+
+    @property
+    def is_shutting_down(self) -> bool:
+        return self.reachable and all(worker.shuts_down for worker in self.workers)
+
+    @property
     def is_worker(self) -> bool:
         """Whether it could run jobs now, if cordons allow."""
         return self.reachable and self.seen.cpus > 0
 
     @property
     def takes_jobs(self) -> bool:
-        return self.is_worker and self.cordon is None and not self.lacks_storage
+        return self.is_worker and self.cordon is None and not self.lacks_storage and not self.is_shutting_down
 
     @property
     def lacks_storage(self) -> bool:

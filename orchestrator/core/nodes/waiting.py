@@ -39,7 +39,13 @@ def apply_cordons(
     for record in records.values():
         for project in barred_projects(record, now):
             barred.setdefault(project, set()).update(worker.id for worker in record.workers)
-    return replace(world, nodes=nodes, in_check=in_check, sick=sick, barred=barred, without_storage=without_storage)
+    return replace(world, nodes=_close_for_shutdowns(nodes), in_check=in_check, sick=sick, barred=barred, without_storage=without_storage)
+
+
+def _close_for_shutdowns(nodes: tuple[Node, ...]) -> tuple[Node, ...]:
+    """Drain the nodes that shut down, and all if the head does. They get no deadline, because coordinators keep that one themselves."""
+    head_stops = any(node.head and node.shuts_down and node.state is NodeState.READY for node in nodes)
+    return tuple(replace(node, wish=Wish.DRAINING) if head_stops or node.shuts_down else node for node in nodes)
 
 
 def find_needed(records: Collection[NodeRecord], jobs: Iterable[Job]) -> set[str]:

@@ -1,0 +1,37 @@
+"""A node that stops after SIGTERM gets no jobs meanwhile, and no blame afterwards."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from orchestrator.core.model import NodeState, Wish, World
+from orchestrator.core.nodes.waiting import apply_cordons
+from orchestrator.core.notices import about_nodes
+from tests.orchestrator.make import NOW, node
+from tests.orchestrator.nodes.fleet import Fleet
+
+
+@pytest.mark.parametrize("seen", [(), (NodeState.READY,), (NodeState.UNREACHABLE,), tuple(NodeState)])
+def test_restarts_are_not_losses_whatever_the_server_sees_of_them(seen: tuple[NodeState, ...]) -> None:
+    fleet = Fleet()
+    for start in range(4):
+        old = fleet.nodes["n0"]
+        for state in seen:
+            fleet.nodes["n0"] = replace(old, state=state, shuts_down=True)
+            fleet.look()
+            assert (fleet.advice.status, fleet.look().changes) == ("drained", [])
+        fleet.nodes["n0"] = replace(old, id=f"start{start}", stopped_ids=(old.id,))
+        fleet.look()
+    assert fleet.reasons == ["NodeShutdown", "NodeJoined"] * 4
+    assert (fleet.advice.status, fleet.n0.losses, fleet.n0.conditions, about_nodes(fleet.events)) == ("healthy", (), [], [])
+    fleet.nodes["n0"] = replace(fleet.nodes["n0"], state=NodeState.UNREACHABLE)
+    fleet.look()
+    assert fleet.reasons[-1] == "NodeLost"
+
+
+@pytest.mark.parametrize(("stops", "draining"), [("a", ["a"]), ("head", ["head", "a", "b"])])
+def test_only_the_head_drains_other_nodes(stops: str, draining: list[str]) -> None:
+    nodes = tuple(replace(node(one), name="machine", head=one == "head", shuts_down=one == stops) for one in ("head", "a", "b"))
+    assert [one.id for one in apply_cordons(World((), {}, {}, nodes), {}, NOW).nodes if one.wish is Wish.DRAINING] == draining

@@ -1,0 +1,58 @@
+"""Snapshots that no group can save outlast a reboot on the node's disk."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.users import needs_root
+from workers.agent.inheritance import Inheritance
+from workers.agent.parking import SnapshotParking
+from workers.system.unix_users import of_user
+
+KEY, USER = "job-abcdefghijkl.1", 61234
+
+
+@pytest.fixture
+def shm() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        Path(folder).chmod(0o1777)
+        yield Path(folder, "shm")
+
+
+def keep(shm: Path, uid: int) -> Path:
+    folder = (shm if uid == os.geteuid() else of_user(shm, uid)) / f"{KEY}.0@owner"
+    (folder / "copies-7").mkdir(parents=True)
+    (folder / "copies-7" / "state").write_text("weights")
+    Inheritance(folder, "n0").begin(1, 0, 0)
+    for path in (folder.parent, *folder.parent.rglob("*")):
+        os.chown(path, uid, -1)
+    return folder
+
+
+@pytest.mark.parametrize("uid", [os.geteuid(), pytest.param(USER, marks=needs_root)])
+def test_snapshots_return_without_links_and_pipes(shm: Path, tmp_path: Path, uid: int) -> None:
+    folder, parking = keep(shm, uid), SnapshotParking("n0", shm, tmp_path)
+    (folder / "copies-8").symlink_to("/etc")
+    (folder / "link").symlink_to("/etc/passwd")
+    os.mkfifo(folder / "pipe")
+    assert parking.find_unsaved({KEY}) == SnapshotParking("n1", shm, tmp_path).find_unsaved(()) == []
+    parking.park(*parking.find_unsaved(()), lambda: None)
+    shutil.rmtree(folder.parent)
+    parking.put_back(*parking.list_parked())
+    assert {path.name: path.stat().st_uid for path in folder.rglob("*")} == dict.fromkeys(("copies-7", "state", "lineage.json"), uid)
+    assert ((folder / "copies-7" / "state").read_text(), parking.list_parked()) == ("weights", [])
+
+
+@needs_root
+def test_root_reads_only_what_the_job_may_read(shm: Path, tmp_path: Path) -> None:
+    (keep(shm, USER) / "copies-7" / "secret").touch(0o600)
+    parking = SnapshotParking("n0", shm, tmp_path)
+    with pytest.raises(PermissionError):
+        parking.park(*parking.find_unsaved(()), lambda: None)
+    assert not list(tmp_path.rglob("lineage.json"))

@@ -1,0 +1,43 @@
+"""What a group does while one of its nodes shuts down: observation -> next stage, actions and reason."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.workers.make import GENERATION, NOW, group, look, rank, ranks_seen, status
+from workers.contract.messages import Outcome
+from workers.policy.actions import PauseRanks, StopRanks, TerminateRanks
+from workers.policy.group import Shutdown, Stage
+from workers.policy.restart import decide_group
+from workers.policy.shutdowns import have_all_ranks_ended
+
+NEW, OLD, LATE = (Shutdown(NOW - age_s, NOW - age_s + 300) for age_s in (0, 5, 151))
+OWN_CHECKPOINTS = {"restored_at": None}
+STARTING = {"restored_at": None, "new_step_at": None, "step": None}
+
+
+@pytest.mark.parametrize(
+    ("shutdowns", "ranks", "action", "reason"),
+    [
+        pytest.param({"n0": NEW}, {}, None, "Training", id="the server may grant a node"),
+        pytest.param({"other": OLD}, {}, None, "Training", id="not its node"),
+        pytest.param({"n0": OLD}, {}, PauseRanks, "Training", id="no node has come"),
+        pytest.param({"n0": Shutdown(NOW, NOW + 10)}, {}, PauseRanks, "Training", id="no time to move"),
+        pytest.param({"head": Shutdown(NOW, NOW + 300, is_head=True)}, {}, PauseRanks, "Training", id="the head"),
+        pytest.param({"n0": LATE}, {}, StopRanks, "WritingFinalCheckpoint", id="the step takes too long"),
+        pytest.param({"n0": LATE}, OWN_CHECKPOINTS, TerminateRanks, "Training", id="the script saves itself"),
+        pytest.param({"n0": OLD}, STARTING, StopRanks, "WritingFinalCheckpoint", id="no step to wait for"),
+    ],
+)
+def test_how_ranks_leave(shutdowns: dict[str, Shutdown], ranks: dict[str, Any], action: type | None, reason: str) -> None:
+    before = group(Stage.TRAINING, training=ranks is not STARTING, started_at=NOW - 20)
+    decision = decide_group(before, ranks_seen(rank(0, **ranks), rank(1, **ranks), shutdowns=shutdowns), NOW)
+    assert (next(map(type, decision.actions), None), decision.reason, decision.group.failures) == (action, reason, ())
+
+
+@pytest.mark.parametrize(("stopped", "fenced", "ended"), [(True, GENERATION, True), (False, GENERATION, False), (True, 0, False)])
+def test_each_node_must_confirm_the_end_of_its_ranks(stopped: bool, fenced: int, ended: bool) -> None:
+    seen = look(status(0, fenced=GENERATION), status(1, stopped=stopped, fenced=fenced))
+    assert have_all_ranks_ended(group(Stage.ENDED, outcome=Outcome.STOPPED), seen) == ended

@@ -1,0 +1,60 @@
+"""Tells a coordinator which of its nodes shut down, and tells those nodes when the group has ended."""
+
+from __future__ import annotations
+
+import logging
+
+import ray
+
+from workers.checkpoint.outcome import write_last_report
+from workers.checkpoint.owner import require_mounted
+from workers.contract.messages import GroupReport, Outcome
+from workers.policy.group import Group, Shutdown
+from workers.system.background import Calls
+from workers.system.clock import SteadyClock
+from workers.system.shutdown_notices import TIMEOUT_S, connected_notices
+
+_log = logging.getLogger(__name__)
+POLL_S = 1.0
+WRITE_S = 10.0
+
+
+class ShutdownWatch:
+    """``found``: by node id. Its methods only log errors, so call them again."""
+
+    def __init__(self, clock: SteadyClock) -> None:
+        self.found: dict[str, Shutdown] = {}
+        self._clock, self._calls = clock, Calls(4)
+        self._head = ray.get_runtime_context().get_node_id() if ray.is_initialized() else None  # coordinators run there
+
+    async def read(self, group: Group) -> None:
+        if self._head is None:
+            return
+        node_ids = {self._head, *(place.node_id for place in group.members)}
+        try:
+            notices = await self._calls.make(connected_notices().read, node_ids, limit_s=TIMEOUT_S)
+        except Exception as error:
+            _log.warning("Ray does not say which nodes shut down: %r", error)
+            return
+        now = self._clock.now()
+        new = {node_id: Shutdown(now, now + left_s, node_id == self._head) for node_id, left_s in notices.items()}
+        self.found = {node_id: self.found.get(node_id, shutdown) for node_id, shutdown in new.items()}
+
+    async def confirm_end(self, group: Group, report: GroupReport) -> bool:
+        """Let the nodes go, and return whether that worked. The report goes to storage first, because the head may stop too."""
+        try:
+            await self._calls.make(_store_report, group, report, limit_s=WRITE_S)
+        except Exception as error:  # the next attempt finds the checkpoint anyway
+            _log.warning("the last report could not be written to storage: %r", error)
+        is_saved = group.outcome is not Outcome.LOST and group.unsaved is None and (group.may_hold_state or group.spec.inherits is None)
+        try:
+            await self._calls.make(connected_notices().confirm_end, group.spec.key, is_saved, limit_s=TIMEOUT_S)
+        except Exception as error:
+            _log.warning("Ray did not accept the end of this group: %r", error)
+            return False
+        return True
+
+
+def _store_report(group: Group, report: GroupReport) -> None:
+    require_mounted(group.spec.storage_url, group.spec.owns_folder)
+    write_last_report(group.spec.storage_url, report)

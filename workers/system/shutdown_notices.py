@@ -1,0 +1,48 @@
+"""How a node announces its shutdown, and how groups answer. Both use Ray's key-value store.
+
+That store works without server, database and monitors, and a notice there outlasts its node. Writing needs Ray's token, so a job with a
+Unix user cannot forge one. A notice names one Ray node id, so it never applies to the machine's next start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+TIMEOUT_S = 3.0
+_NODES, _GROUPS = b"keepstep_shutdowns", b"keepstep_ended_groups"
+
+
+class ShutdownNotices:
+    """``client``: Ray's GcsClient. All methods raise Ray's errors."""
+
+    def __init__(self, client: Any) -> None:
+        self._client = client
+
+    def announce(self, node_id: str, left_s: float) -> None:
+        """Say how long the node stays at most. Repeat it as time passes: clocks of different machines are never compared."""
+        self._client.internal_kv_put(node_id.encode(), str(left_s).encode(), True, _NODES, TIMEOUT_S)
+
+    def read(self, node_ids: Iterable[str]) -> dict[str, float]:
+        """Return the seconds left for those of the nodes that shut down, or have done so."""
+        return {node_id: float(left_s) for node_id, left_s in self._get(node_ids, _NODES).items()}
+
+    def confirm_end(self, group_key: str, is_saved: bool) -> None:
+        """Say that a group no longer needs its nodes, and whether storage has its newest state."""
+        self._client.internal_kv_put(group_key.encode(), b"saved" if is_saved else b"unsaved", True, _GROUPS, TIMEOUT_S)
+
+    def read_ends(self, group_keys: Iterable[str]) -> dict[str, bool]:
+        """Return ``is_saved`` for those of the groups that have confirmed their end."""
+        return {key: value == b"saved" for key, value in self._get(group_keys, _GROUPS).items()}
+
+    def _get(self, names: Iterable[str], namespace: bytes) -> dict[str, bytes]:
+        keys = [name.encode() for name in names]
+        found = self._client.internal_kv_multi_get(keys, namespace, TIMEOUT_S) if keys else {}
+        return {key.decode(): value for key, value in found.items()}
+
+
+def connected_notices() -> ShutdownNotices:
+    """Return the notices of the cluster to which this driver or actor is connected."""
+    from ray.experimental.internal_kv import internal_kv_get_gcs_client
+
+    return ShutdownNotices(internal_kv_get_gcs_client())
