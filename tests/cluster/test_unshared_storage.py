@@ -18,6 +18,7 @@ from tests.cluster.conftest import KEEPSTEP, Server, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, pytest.mark.skipif(os.geteuid() != 0, reason="mounts file systems")]
 RAY = {"RAY_USE_TLS": "1", "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": "0" * 64}
+RAY |= {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"}  # or Ray replaces 127.0.0.1 with the address of a network card
 
 
 @contextmanager
@@ -35,7 +36,6 @@ def run_doctor(server: Server) -> dict[tuple[str, bool], list[str]]:
     """Return the nodes by check and outcome."""
     command = [KEEPSTEP, "doctor", "--json", "--state-dir", str(server.state_dir)]
     done = subprocess.run(command, env=os.environ | server.settings, stdout=subprocess.PIPE, text=True, check=False)
-    print(done.stdout)
     return {(item["name"], item["ok"]): item.get("nodes") for item in json.loads(done.stdout)["items"]}
 
 
