@@ -10,6 +10,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -45,6 +46,8 @@ exec ip netns exec "$NETWORK" unshare --pid --fork --kill-child --mount --uts --
   if [ $first ]; then
     rm -rf etc/systemd/system/*.wants lib/systemd/system/multi-user.target.wants/*
     for unit in sysctl binfmt modules-load; do ln -sf /dev/null etc/systemd/system/systemd-$unit.service; done
+    ln -sf /dev/null etc/systemd/system/proc-sys-fs-binfmt_misc.automount
+    mkdir -p var/log/journal
   fi
   echo "$NAME" > etc/hostname
   echo "$NAMES" > etc/hosts
@@ -69,6 +72,7 @@ class Hosts:
         self.folder, self._name, self._count = folder, f"ks{os.getpid() % 10_000}", count
         self.shared = folder / "shared"
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        self._addresses: dict[int, str] = {}
 
     def make(self) -> None:
         self.shared.mkdir()
@@ -82,7 +86,7 @@ class Hosts:
             self.boot(number)
 
     def address(self, number: int) -> str:
-        return f"{NETWORK}.{number}"
+        return self._addresses.get(number, f"{NETWORK}.{number}")
 
     def _connect(self, number: int) -> None:
         name, card = f"{self._name}-{number}", f"{self._name}v{number}"
@@ -132,6 +136,19 @@ class Hosts:
         process = self._processes.pop(number)
         process.kill()
         process.wait()
+
+    def shut_down(self, number: int, limit_s: float = 400) -> None:
+        """Stop all services in order, as the first half of a reboot. ``boot`` is the second."""
+        subprocess.run([*self.inside(number), "systemctl", "start", "--no-block", "reboot.target"], check=False, timeout=BOOT_S)
+        self._processes[number].wait(limit_s)
+        del self._processes[number]
+
+    def change_address(self, number: int, address: str) -> None:
+        ip = ("ip", "-n", f"{self._name}-{number}")
+        run(*ip, "addr", "flush", "dev", "eth0")
+        run(*ip, "addr", "add", f"{address}/24", "dev", "eth0")
+        run(*ip, "route", "add", "default", "via", f"{NETWORK}.254")
+        self._addresses[number] = address
 
     def inside(self, number: int) -> tuple[str, ...]:
         """Return the words before a command that runs it on this machine."""
@@ -193,6 +210,17 @@ class Hosts:
             _remove_cgroup(_cgroups() / name)
         run("ip", "link", "del", self._name, check=False)
         run("umount", "--lazy", str(self.folder / "disks"), check=False)
+
+
+@contextmanager
+def booted(count: int) -> Iterator[Hosts]:
+    with tempfile.TemporaryDirectory(prefix="ks-hosts-", dir="/var/tmp") as folder:
+        hosts = Hosts(Path(folder), count)
+        try:
+            hosts.make()
+            yield hosts
+        finally:
+            hosts.remove()
 
 
 def _remove_cgroup(group: Path) -> None:

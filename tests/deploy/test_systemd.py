@@ -1,91 +1,127 @@
-"""The systemd units are valid, protected, and never stop a training because of something else."""
+"""The units of --service are valid, protected, and never stop a training because of something else."""
 
 from __future__ import annotations
 
-import os
+import json
 import re
+import shlex
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.storage.access import open_passages
-from tests.users import NOBODY, needs_root
+from api.cli.service import units
+from api.cli.service.systemd import PROGRAM
+from tests.cluster.conftest import KEEPSTEP, wait_for
+from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 
-FOLDER = Path(__file__).parents[2] / "deploy" / "systemd"
-UNITS = sorted(FOLDER.glob("*.service"))
-SAFE_ENOUGH = {"keepstep-api": 4.0, "keepstep-reconciler": 4.0, "keepstep-head": 8.0, "keepstep-worker": 8.0}  # 10: not protected at all
-READS_AND_DELETES = """
-import sys
-from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
-from workers.checkpoint.storage import open_folder, read_small
-assert read_small(open_folder(sys.argv[1]), "log") == b"text"
-StoredCheckpoints().remove_folder(sys.argv[1])
+UNITS = {units.SERVER: units.render_server(PROGRAM, ["--nodes=1"], ["mnt.mount"]), units.NODE: units.render_node(PROGRAM, 300, [])}
+SAFE_ENOUGH = 8.0  # 10: not protected at all
+ODD = " a \"b\" 'c' \\n \\\n$HOME ${HOME} %h `d` # é ;\\"
+# A program for the server's unit. Like the server, it leaves a process running.
+PROGRAM_WITH_CHILD = """
+import json, os, signal, subprocess, sys
+from api.cli.service.systemd import take_notifier
+print(sys.argv[1], file=open("/srv/calls", "a"), flush=True)
+if sys.argv[1] == "up":
+    notify = take_notifier()
+    subprocess.Popen(["sleep", "infinity"], start_new_session=True)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    notify(json.dumps([sys.argv[2], os.environ["ODD"]]))
+    signal.pause()
 """
 needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
 
 
-@pytest.fixture
-def installed(tmp_path: Path) -> Path:
-    """Return a folder with the units. They run the programs of this environment."""
-    for unit in UNITS:
-        (tmp_path / unit.name).write_text(unit.read_text().replace("/opt/keepstep", sys.prefix))
-    return tmp_path
+@pytest.fixture(params=UNITS)
+def unit(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    path = tmp_path / f"{request.param}.service"
+    path.write_text(UNITS[request.param])
+    return path
 
 
 @needs_systemd
-def test_systemd_accepts_all_units(installed: Path) -> None:
-    done = subprocess.run(["systemd-analyze", "verify", *map(str, installed.iterdir())], capture_output=True, text=True, check=False)
+def test_systemd_accepts_the_units(unit: Path) -> None:
+    done = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=False)
     about_ours = [line for line in done.stderr.splitlines() if "keepstep" in line]
     assert (done.returncode, about_ours) == (0, [])
 
 
 @needs_systemd
-@pytest.mark.parametrize("name", SAFE_ENOUGH)
-def test_units_are_protected(installed: Path, name: str) -> None:
-    done = subprocess.run(
-        ["systemd-analyze", "security", "--offline=true", str(installed / f"{name}.service")], capture_output=True, text=True, check=True
-    )
-    exposure = re.search(r"exposure level for .*: ([0-9.]+)", done.stdout)
-    assert exposure is not None
-    assert float(exposure[1]) <= SAFE_ENOUGH[name]
+def test_units_are_protected(unit: Path) -> None:
+    report = subprocess.check_output(["systemd-analyze", "security", "--offline=true", unit], text=True)
+    (exposure,) = re.findall(r"exposure level for .*: ([0-9.]+)", report)
+    assert float(exposure) <= SAFE_ENOUGH
 
 
-@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
 def test_no_unit_stops_another_one(unit: Path) -> None:
-    assert not re.search(r"^(Requires|Requisite|BindsTo|PartOf|Conflicts|Upholds)=", unit.read_text(), re.M)
-    assert "\nRestart=always\n" in unit.read_text()
+    assert not re.search(r"^(Requires\w*|Requisite|BindsTo|PartOf|Conflicts|Upholds)=", unit.read_text(), re.M)
 
 
-@pytest.mark.parametrize("name", ["keepstep-head", "keepstep-worker"])
-def test_units_that_may_train_can_lock_memory_for_rdma(name: str) -> None:
-    assert "\nLimitMEMLOCK=infinity\n" in (FOLDER / f"{name}.service").read_text()
-
-
-@pytest.mark.parametrize("name", ["keepstep-head", "keepstep-worker"])
-def test_one_process_without_memory_does_not_end_the_others(name: str) -> None:
-    """By default, systemd stops the whole unit."""
-    assert "\nOOMPolicy=continue\n" in (FOLDER / f"{name}.service").read_text()
-
-
-@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
-def test_units_can_switch_users(unit: Path) -> None:
+def test_units_can_lock_memory_and_switch_users_and_outlive_a_process_without_memory(unit: Path) -> None:
+    assert {"LimitMEMLOCK=infinity", "OOMPolicy=continue"} <= set(unit.read_text().splitlines())
     assert not re.search(r"^(User|DynamicUser|PrivateUsers)=", unit.read_text(), re.M)
 
 
-@needs_root
+def test_a_node_has_time_to_drain_while_its_storage_is_mounted() -> None:
+    text = units.render_node(PROGRAM, 600, ["mnt.mount"])
+    assert {"KillMode=mixed", "TimeoutStopSec=630", "Restart=always"} <= set(text.splitlines())
+    after = " ".join(re.findall(r"^After=(.*)", text, re.M)).split()
+    assert {"network-online.target", "remote-fs.target", "mnt.mount"} <= set(after)
+
+
+def test_the_environment_keeps_all_but_the_login() -> None:
+    kept = {"AWS_SECRET_ACCESS_KEY": ODD, "CUDA_VISIBLE_DEVICES": "", "HOME": "/root", "https_proxy": "http://a?b=c"}
+    dropped = {"SSH_AUTH_SOCK": "/tmp/a", "SUDO_COMMAND": "keepstep join --token secret", "BASH_FUNC_module%%": "() { :; }"}
+    assert units.parse_environment(units.render_environment(kept | dropped)) == kept
+
+
+@pytest.fixture
+def hosts() -> Iterator[Hosts]:
+    with booted(1) as hosts:
+        yield hosts
+
+
+@NEEDS_HOSTS
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["keepstep-api", "keepstep-reconciler"])
-def test_the_servers_capabilities_suffice_for_the_files_of_a_unix_user(name: str, open_place: Path) -> None:
-    open_passages(str(open_place))
-    job = open_place / "jobs" / "job-aaaaaaaaaaaa"
-    job.mkdir(mode=0o700)
-    (job / "log").write_text("text")
-    for path in (job, job / "log"):
-        os.chown(path, NOBODY, -1)
-    (line,) = re.findall(r"^CapabilityBoundingSet=(.*)", (FOLDER / f"{name}.service").read_text(), re.M)
-    capabilities = ",".join(["-all", *line.lower().replace("cap_", "+").split()])
-    subprocess.check_call(["setpriv", "--no-new-privs", f"--bounding-set={capabilities}", sys.executable, "-c", READS_AND_DELETES, job])
-    assert not job.exists()
+@pytest.mark.exhaustive
+def test_systemd_runs_down_at_a_reboot_but_not_after_a_crash_or_an_exit(hosts: Hosts) -> None:
+    def wait_until(name: str, start: str, calls: str) -> None:
+        wait_for(calls, lambda: (hosts.shared / "calls").read_text().split() == calls.split())
+        wait_for(start, lambda: hosts.run(1, f"systemctl show --value -p {name} keepstep-server").startswith(start))
+
+    text = units.render_server([sys.executable, "-c", PROGRAM_WITH_CHILD], [ODD], [])
+    install = f"from api.cli.service.systemd import install; print(install('keepstep-server', {text!r}, dict(ODD={ODD!r})))"
+    assert json.loads(hosts.run(1, shlex.join([sys.executable, "-c", install]))) == [ODD, ODD]
+    assert hosts.run(1, "stat -c %a /etc/keepstep/keepstep-server.env") == "600\n"
+    (child,) = hosts.processes(1, "sleep")
+    hosts.run(1, "systemctl kill --kill-who=main --signal=KILL keepstep-server")
+    wait_until("StatusText", "ready", "up up")
+    assert child.is_running()
+    hosts.shut_down(1)
+    hosts.boot(1)
+    wait_until("StatusText", "ready", "up up down up")
+    hosts.run(1, "systemctl kill --kill-who=main keepstep-server")
+    wait_until("ActiveState", "inactive", "up up down up")
+
+
+@NEEDS_HOSTS
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_the_command_says_why_there_is_no_service(hosts: Hosts) -> None:
+    def refusal(prefix: str, options: str = "") -> str:
+        return hosts.run(1, f"! env -i HOME=/var/root PATH=$PATH {prefix} {KEEPSTEP} up --service {options} 2>&1", 180)
+
+    assert "with sudo" in refusal("unshare --user")
+    assert "does not run systemd" in refusal("""unshare --mount sh -c 'mount -t tmpfs none /run; "$@"' sh""")
+    folder = "/home/ann/.local/state/keepstep"
+    hosts.run(1, f"useradd -m ann; install -d -o ann -m 700 {folder}; touch {folder}/server.lock")
+    assert f"without the jobs and history in {folder}" in refusal("SUDO_USER=ann")
+    assert f"chown -R root: {folder}" in refusal("", f"--state-dir {folder}")
+    hosts.run(1, f"chown -R root: {folder}")
+    assert "stop it with Ctrl-C" in refusal(f"flock {folder}/server.lock", f"--state-dir {folder}")
+    assert "tls_certificate: cannot be used" in refusal("KEEPSTEP_TLS_CERTIFICATE=/etc/hosts")
+    hosts.run(1, "! systemctl is-enabled keepstep-server && ! systemctl is-active keepstep-server")

@@ -5,11 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from keepstep.client.finding import state_folder
+
 if TYPE_CHECKING:
     from orchestrator.settings import Settings
 
 
 def load_settings(state_dir: Path | None, **chosen: Any) -> Settings:
+    from api.cli.service import systemd, units
     from orchestrator.settings import load
 
+    systemd.adopt_environment(units.SERVER, state_folder(state_dir))
     return load(state_dir, **chosen)

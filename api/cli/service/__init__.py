@@ -1,0 +1,1 @@
+"""Runs `keepstep up` and `keepstep join` as services of systemd."""

@@ -1,0 +1,92 @@
+"""`keepstep up --service`: finds the installation, and hands it over to systemd."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+
+import platformdirs
+from sqlalchemy import make_url
+
+from api import server_record
+from api.cli.service import systemd, units
+from keepstep.client.errors import SettingsError
+from keepstep.client.finding import state_folder
+from orchestrator import maintenance
+from orchestrator.adapters.db.engine import sqlite_path
+from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray.cluster_network import resolve_host
+from orchestrator.settings import Settings
+from orchestrator.state_folder import prepare_state_dir
+from workers.system.private_files import is_own, owner
+
+FOLDER_OF_OLD_UNITS = Path("/var/lib/keepstep/server")  # release 0.2
+
+
+def choose_state_dir(given: Path | None) -> Path:
+    """Return the service's state folder. Raises SettingsError rather than start an empty installation beside one with jobs."""
+    named = systemd.find_state_dir(units.SERVER, given)
+    folder = state_folder(named)
+    if folder.exists() and not is_own(folder.resolve()):
+        raise SettingsError(f"--service: runs as root, but {folder} belongs to {owner(folder.resolve())}; {_explain_takeover(folder)}")
+    if named is None and not _had_server(folder):
+        of_user = Path(os.path.expanduser(f"~{os.environ.get('SUDO_USER', '')}/.local/state/keepstep"))
+        for other in filter(_had_server, (of_user, FOLDER_OF_OLD_UNITS)):
+            raise SettingsError(
+                f"--service: would start without the jobs and history in {other}. To keep them, {_explain_takeover(other)}. "
+                f"To start empty, add `--state-dir {folder}`"
+            )
+    return folder
+
+
+def _had_server(folder: Path) -> bool:
+    return os.path.exists(folder / f"{server_record.SERVER}.lock")
+
+
+def _explain_takeover(folder: Path) -> str:
+    if folder == FOLDER_OF_OLD_UNITS:
+        return "see 'Coming from release 0.2' in docs/how-to/several-machines.md"
+    path = shlex.quote(str(folder))
+    return f"run `keepstep down` without sudo, then `sudo chown -R root: {path}`, and then this command with `--state-dir {path}`"
+
+
+def install(settings: Settings, nodes: int | None, gpus_per_node: int | None, say: Callable[[str], None]) -> None:
+    """Install or update the service, and wait until it answers. Raises SettingsError, Unavailable."""
+    if settings.cluster_host:
+        resolve_host(settings.cluster_host)  # a typo must not stop the running service
+    prepare_state_dir(settings.state_dir)
+    systemd.stop(units.SERVER, say)
+    if server_record.is_held(settings.state_dir):
+        raise SettingsError(f"--service: a server already runs on {settings.state_dir}; stop it with Ctrl-C, and run this command again")
+    with server_record.only_one(settings.state_dir):
+        if embedded_cluster.find(settings.state_dir):  # outside of the unit, a reboot would kill it before its jobs are saved
+            say("saving the running jobs, which continue in the service ...")
+            maintenance.save_and_end_cluster(settings, "must restart inside the service")
+    size = {"--nodes": nodes, "--gpus-per-node": gpus_per_node}
+    options = [f"{name}={value}" for name, value in size.items() if value is not None]
+    say(f"starting {units.SERVER} ...")
+    systemd.install(units.SERVER, units.render_server(systemd.PROGRAM, options, systemd.list_mounts()), _collect_variables(settings))
+    _link_as_default(settings.state_dir, say)
+
+
+def _collect_variables(settings: Settings) -> dict[str, str]:
+    """Return this process's environment with the options of the command. Paths become absolute, because the service runs in /."""
+    values = {"STATE_DIR": settings.state_dir, "HOST": settings.host, "PORT": settings.port, "STORAGE": settings.storage}
+    for name, path in {"TLS_CERTIFICATE": settings.tls_certificate, "TLS_KEY": settings.tls_key}.items():
+        if path is not None and not path.is_absolute():
+            values[name] = path.absolute()
+    if (database := sqlite_path(settings.database_url)) and "KEEPSTEP_DATABASE_URL" in os.environ:
+        values["DATABASE_URL"] = make_url(settings.database_url).set(database=str(database.absolute()))
+    return os.environ | {f"KEEPSTEP_{name}": str(value) for name, value in values.items()}
+
+
+def _link_as_default(folder: Path, say: Callable[[str], None]) -> None:
+    """Let root's commands find the service without --state-dir."""
+    default = platformdirs.user_state_path("keepstep")
+    if not os.path.lexists(default):
+        default.parent.mkdir(parents=True, exist_ok=True)
+        default.symlink_to(folder)
+    elif default.resolve() != folder.resolve():
+        say(f"{default} is another state folder, so your commands need `--state-dir {folder}`")

@@ -1,0 +1,148 @@
+"""Installs and starts a unit, and lets its process report that it is ready."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from api.cli.service import units
+from keepstep.client.errors import SettingsError
+from orchestrator.errors import Unavailable
+
+PROGRAM = (sys.executable, "-P", "-m", "keepstep.cli.main")
+UNITS = Path("/etc/systemd/system")
+STATE_DIR = "KEEPSTEP_STATE_DIR"
+READY = "ready: "  # starts the status text of a unit
+READY_S = 600.0
+POLL_S = 0.3
+JOURNAL_LINES = 10
+
+
+def require_root_and_systemd() -> None:
+    """Raises SettingsError."""
+    if not Path("/run/systemd/system").is_dir():  # as in sd_booted(3)
+        raise SettingsError("--service: this machine does not run systemd, so leave out this option and use your own supervisor")
+    if os.geteuid() != 0:
+        raise SettingsError("--service: only root can install a service, so run this command with sudo")
+
+
+def list_mounts() -> list[str]:
+    """Return the units of /etc/fstab. remote-fs.target does not cover those with the option nofail."""
+    return sorted(unit.name for unit in Path("/run/systemd/generator").glob("*.mount"))
+
+
+def read_environment(name: str) -> dict[str, str]:
+    """Return the variables of a service; none if it is not installed, or we are not root. Raises SettingsError."""
+    path = Path(units.environment_path(name))
+    try:
+        return units.parse_environment(path.read_text())
+    except (FileNotFoundError, PermissionError):
+        return {}
+    except ValueError as error:
+        raise SettingsError(f'{path} cannot be read; write each line as NAME="VALUE"') from error
+
+
+def find_state_dir(name: str, given: Path | None) -> Path | str | None:
+    """Return the state folder that the user has named, else that of the installed service."""
+    return given or os.environ.get(STATE_DIR) or read_environment(name).get(STATE_DIR)
+
+
+def adopt_environment(name: str, state_dir: Path) -> None:
+    """Add the variables of the service on this state folder to our own. Otherwise, `down` or an update could use another database."""
+    variables = read_environment(name)
+    if STATE_DIR in variables and Path(variables[STATE_DIR]).resolve() == state_dir.resolve():
+        os.environ.update(variables | dict(os.environ))
+
+
+def is_running(name: str) -> bool:
+    return _show(name)["ActiveState"] not in ("inactive", "failed")
+
+
+def stop(name: str, say: Callable[[str], None]) -> None:
+    if is_running(name):
+        say(f"stopping {name}; its jobs save their state first ...")
+        _systemctl("stop", name)
+
+
+def install(name: str, unit: str, variables: Mapping[str, str]) -> str:
+    """Write, enable and start a service that does not run. Return what it reports once it is ready. Raises Unavailable."""
+    environment_file, previous = Path(units.environment_path(name)), read_environment(name)
+    _write(environment_file, units.render_environment(variables), 0o600)
+    _write(UNITS / f"{name}.service", unit, 0o644)
+    if Path("/etc/needrestart").is_dir():  # or each update of a system library would interrupt the jobs
+        _write(Path("/etc/needrestart/conf.d/keepstep.conf"), "$nrconf{override_rc}{qr(^keepstep-)} = 0;\n", 0o644)
+    _systemctl("enable", name)  # this also reloads the unit
+    began = time.time()
+    with suppress(Unavailable):  # the journal says more
+        _systemctl("start", name)
+    if (report := _wait_until_ready(name)) is not None:
+        return report
+    output = _read_journal(name, began)
+    _systemctl("disable", "--now", name)
+    if previous:  # later commands must not adopt what has failed
+        _write(environment_file, units.render_environment(previous), 0o600)
+    else:
+        environment_file.unlink()
+    raise Unavailable(f"{name} did not start, so it is disabled. Fix the cause, and run this command again. Its output:\n{output}")
+
+
+def _wait_until_ready(name: str) -> str | None:
+    """Return the service's report, or None if its process has ended. Raises Unavailable."""
+    deadline = time.monotonic() + READY_S
+    first_pid = _show(name)["MainPID"]
+    while time.monotonic() < deadline:
+        state = _show(name)
+        if state["ActiveState"] != "active" or state["MainPID"] != first_pid:
+            return None
+        if state["StatusText"].startswith(READY):
+            return state["StatusText"].removeprefix(READY)
+        time.sleep(POLL_S)
+    raise Unavailable(f"{name} is not ready after {READY_S:.0f} s, and keeps trying; `journalctl -u {name}` shows why")
+
+
+def take_notifier() -> Callable[[str], None] | None:
+    """In a service, return the function that reports that it is ready; else None. Jobs then don't inherit systemd's socket."""
+    address = os.environ.pop("NOTIFY_SOCKET", "")
+
+    def notify(report: str) -> None:
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:  # sd_notify(3)
+            sender.sendto(f"READY=1\nSTATUS={READY}{report}".encode(), "\0" + address[1:] if address[0] == "@" else address)
+
+    return notify if address else None
+
+
+def _read_journal(name: str, since: float) -> str:
+    subprocess.run(["journalctl", "--sync"], capture_output=True, check=False)
+    command = ["journalctl", f"--unit={name}", f"--since=@{since:.6f}", "--output=cat"]
+    lines = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False).stdout.splitlines()
+    return "\n".join(f"  {line}" for line in lines[-JOURNAL_LINES:])
+
+
+def _show(name: str) -> dict[str, str]:
+    lines = _systemctl("show", "--property=ActiveState,MainPID,StatusText", name).splitlines()
+    return dict(line.split("=", 1) for line in lines)
+
+
+def _systemctl(*words: str) -> str:
+    done = subprocess.run(["systemctl", *words], capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise Unavailable(f"`systemctl {' '.join(words)}` failed: {done.stderr.strip()}")
+    return done.stdout
+
+
+def _write(path: Path, text: str, mode: int) -> None:
+    path.parent.mkdir(exist_ok=True)
+    descriptor, fresh = tempfile.mkstemp(prefix=".keepstep-", dir=path.parent)
+    with open(descriptor, "w", encoding="utf-8", errors="replace") as file:
+        file.write(text)
+        file.flush()
+        os.fchmod(descriptor, mode)
+        os.fsync(descriptor)
+    Path(fresh).replace(path)

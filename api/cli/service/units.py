@@ -1,0 +1,124 @@
+"""The text of the systemd units and of their environment files. No I/O."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+
+SERVER, NODE = "keepstep-server", "keepstep-node"
+SAVE_S = 1500  # systemd forces a reboot after 1800 s
+STOP_MARGIN_S = 30
+# These describe one login, and are wrong once it has ended.
+_OF_SESSION = re.compile(
+    r"(SSH|SUDO|DBUS|XDG_SESSION|SYSTEMD)_.*|XDG_RUNTIME_DIR|DISPLAY|TERM|COLUMNS|LINES|PWD|OLDPWD|SHLVL|_"
+    r"|INVOCATION_ID|JOURNAL_STREAM|NOTIFY_SOCKET|MAINPID"
+)
+
+_UNIT = """\
+# KeepStep's option --service overwrites this file. For your own changes, run `systemctl edit {name}`.
+[Unit]
+Description={description}
+# Jobs train in this unit, so no other unit may stop it: no Requires=, BindsTo= or PartOf=.
+Wants=network-online.target
+# At a shutdown, these stay until the jobs have saved their state.
+After=network-online.target nss-lookup.target remote-fs.target autofs.service nfs-server.service postgresql.service
+After={after}
+StartLimitIntervalSec=0
+
+[Service]
+# With Type=notify, the boot would wait for the other machines.
+Type=exec
+NotifyAccess=main
+SyslogIdentifier={name}
+EnvironmentFile={environment_file}
+# Creates the devices of NVIDIA GPUs that nothing has used since the boot.
+ExecStartPre=+-/bin/sh -c "nvidia-modprobe -u -c=0 2>/dev/null"
+ExecStart={start}
+{lifecycle}
+RestartSec=2
+# If the kernel kills one process for its memory, the others go on.
+OOMPolicy=continue
+LimitMEMLOCK=infinity
+LimitNOFILE=1048576
+TasksMax=infinity
+
+# Root gives each project its own user. Training needs devices, the kernel log, and perhaps data in /home.
+CapabilityBoundingSet=~CAP_SYS_BOOT CAP_SYS_TIME CAP_MAC_ADMIN CAP_MAC_OVERRIDE
+LockPersonality=yes
+NoNewPrivileges=yes
+ProtectHostname=yes
+ProtectKernelModules=yes
+ProtectKernelTunables=yes
+ProtectSystem=full
+RestrictSUIDSGID=yes
+SystemCallArchitectures=native
+
+[Install]
+WantedBy=multi-user.target
+"""
+
+_SERVER_LIFECYCLE = """\
+# Cluster and jobs outlive a crash of the server. ExecStop runs then too, but without MAINPID.
+KillMode=process
+ExecStop={stop}
+TimeoutStopSec={seconds}
+# After `keepstep down`, the server exits with 0 and stays down.
+Restart=on-failure
+RestartForceExitStatus=SIGHUP SIGPIPE
+OOMScoreAdjust=-500
+RestrictRealtime=yes"""
+
+_NODE_LIFECYCLE = """\
+# Only the main process gets SIGTERM. It drains the node.
+KillMode=mixed
+TimeoutStopSec={seconds}
+Restart=always
+PrivateTmp=yes"""
+
+
+def environment_path(name: str) -> str:
+    return f"/etc/keepstep/{name}.env"
+
+
+def render_server(program: Sequence[str], options: Sequence[str], mounts: Sequence[str]) -> str:
+    """Return the unit for `keepstep up`. ``program``: the command that runs `keepstep`. ``mounts``: units that must outlast it."""
+    stop = _quote_command(["/bin/sh", "-c", 'test -z "$MAINPID" || exec "$@"', "sh", *program, "down"])
+    lifecycle = _SERVER_LIFECYCLE.format(stop=stop, seconds=SAVE_S)
+    return _render(SERVER, "KeepStep server", [*program, "up", *options], lifecycle, mounts)
+
+
+def render_node(program: Sequence[str], drain_s: float, mounts: Sequence[str]) -> str:
+    """Return the unit for `keepstep join`. It continues the membership in the state folder, so it needs no token."""
+    lifecycle = _NODE_LIFECYCLE.format(seconds=round(drain_s) + STOP_MARGIN_S)
+    return _render(NODE, "KeepStep node", [*program, "join"], lifecycle, mounts)
+
+
+def _render(name: str, description: str, command: Sequence[str], lifecycle: str, mounts: Sequence[str]) -> str:
+    return _UNIT.format(
+        name=name,
+        description=description,
+        after=" ".join(["nvidia-fabricmanager.service", *mounts]),
+        environment_file=environment_path(name),
+        start=_quote_command(command),
+        lifecycle=lifecycle,
+    )
+
+
+def _quote_command(words: Sequence[str]) -> str:
+    return " ".join(_quote(word).replace("\n", r"\n").replace("%", "%%").replace("$", "$$") for word in words)
+
+
+def _quote(text: str) -> str:
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+
+
+def render_environment(variables: Mapping[str, str]) -> str:
+    """Return an EnvironmentFile. It lacks the variables of the login, and those that systemd refuses, such as functions of a shell."""
+    names = [name for name in variables if name.isascii() and name.isidentifier() and not _OF_SESSION.fullmatch(name)]
+    return "".join(f"{name}={_quote(variables[name])}\n" for name in sorted(names))
+
+
+def parse_environment(text: str) -> dict[str, str]:
+    """Return the variables of an EnvironmentFile. Raises ValueError."""
+    return dict(word.split("=", 1) for word in shlex.split(text, comments=True))
