@@ -15,7 +15,7 @@ import psutil
 from benchmarks.bad_month.progress import Progress
 from benchmarks.bad_month.schedule import RANKS
 from tests.cluster.conftest import FINAL, Job
-from tests.cluster.deployed import TOKEN, Deployed
+from tests.cluster.deployed import Deployed
 from tests.cluster.hosts import NETWORK, Hosts
 
 HEAD, WORKERS = 1, tuple(range(2, RANKS + 3))  # one is free
@@ -34,7 +34,7 @@ PEER_VARIABLES = VARIABLES | {
     "RAY_TRAIN_HEALTH_CHECK_INTERVAL_S": "0.1",
     "RAY_health_check_timeout_ms": "1000",  # as for KeepStep
     "RAY_AUTH_MODE": "token",
-    "RAY_AUTH_TOKEN": TOKEN,
+    "RAY_AUTH_TOKEN": "token-for-tests-0123456789",
 }
 
 
@@ -103,8 +103,7 @@ class RayTrain(System):
 
 
 class KeepStep(System):
-    head_unit, worker_unit = "keepstep-head", "keepstep-worker"
-    control_units = ("keepstep-api", "keepstep-reconciler")
+    head_unit, worker_unit = "keepstep-server", "keepstep-node"
 
     def start(self) -> None:
         self._server = Deployed(self.hosts, len(WORKERS))
@@ -133,7 +132,7 @@ class KeepStep(System):
         self._kill_actors(host, "Agent")
 
     def kill_control(self) -> None:
-        super().kill_control()
+        self.hosts.run(HEAD, f"systemctl kill --kill-who=main --signal=KILL {self.head_unit} || true")  # Ray's head stays
         self.hosts.run(HEAD, "systemctl restart postgres", 120)
         for host in HOSTS:
             self._kill_actors(host, "Coordinat")
@@ -150,8 +149,7 @@ class KeepStep(System):
         (folder / "feed.html").write_text(self._server.http.get("/feed").text)
         (folder / "nodes.json").write_text(json.dumps(self._server.get("/nodes"), indent=1))
         for command in ("get", "incidents", "events"):
-            script = f"KEEPSTEP_TOKEN={TOKEN} /opt/keepstep/bin/keepstep {command} {self._job.id} --state-dir /var/lib/keepstep/server"
-            (folder / f"{command}.txt").write_text(self.hosts.run(HEAD, script))
+            (folder / f"{command}.txt").write_text(self._server.run(HEAD, f"keepstep {command} {self._job.id}"))
 
 
 def _receive_webhooks(bodies: list[str]) -> str:

@@ -1,4 +1,4 @@
-"""KeepStep on four machines, installed like deploy/systemd/README.md says. Machines lose power or their network while ranks train on them.
+"""KeepStep on four machines, installed as the README says. Machines lose power or their network while ranks train on them.
 
 No second copy of a rank ever runs beside the first, and no state says that ranks have ended while they train.
 """
@@ -6,22 +6,19 @@ No second copy of a rank ever runs beside the first, and no state says that rank
 from __future__ import annotations
 
 import os
-import shutil
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
-from pathlib import Path
 
 import psutil
 import pytest
 
 from orchestrator.core.scheduling.returning import REJOIN_S
 from tests.cluster.conftest import SCRIPTS, Job, Server, wait_for
-from tests.cluster.deployed import BUCKET, Deployed
-from tests.cluster.hosts import NEEDS_HOSTS, Hosts
+from tests.cluster.deployed import BUCKET, STATE_DIR, Deployed
+from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, node_of, wait_event
 from tests.cluster.sharding import Kill, assert_exact, kill_at_random, sharded
 
@@ -36,14 +33,8 @@ WORKERS = 3
 
 @pytest.fixture(scope="module")
 def hosts() -> Iterator[Hosts]:
-    folder = Path(tempfile.mkdtemp(prefix="ks-hosts-", dir="/var/tmp"))
-    hosts = Hosts(folder, 1 + WORKERS)
-    try:
-        hosts.make()
+    with booted(1 + WORKERS) as hosts:
         yield hosts
-    finally:
-        hosts.remove()
-        shutil.rmtree(folder)
 
 
 @pytest.fixture(scope="module")
@@ -61,7 +52,7 @@ def no_strikes(server: Deployed) -> None:
 def test_the_recipe_keeps_jobs_apart(server: Deployed) -> None:
     added = server.post("/users", {"name": "ann", "role": "submitter", "projects": ["vision"]}).json()
     assert added["warning"] == ""
-    command = ["sh", "-c", "id -u; ls /var/lib/keepstep || cat /etc/keepstep/cluster.env || echo closed"]
+    command = ["sh", "-c", f"id -u; ls {STATE_DIR} || cat /etc/keepstep/keepstep-node.env || echo closed"]
     job = server.submit({"empty": ""}, project="vision", framework="plain", command=command, checkpoint={})
     assert job.wait(180)["state"] == "SUCCEEDED", job.get()["message"]
     uid = server.post("/projects/vision").json()["uid"]
@@ -70,7 +61,7 @@ def test_the_recipe_keeps_jobs_apart(server: Deployed) -> None:
     assert not job.home.exists()
 
 
-def test_a_training_with_checkpoints_in_s3_survives_a_kill_restarts_of_services_and_a_power_loss(hosts: Hosts, server: Deployed) -> None:
+def test_a_training_with_checkpoints_in_s3_survives_a_kill_a_crashed_server_and_a_power_loss(hosts: Hosts, server: Deployed) -> None:
     env = {"OMP_NUM_THREADS": "1", "ENOUGH": "/srv/enough", "STEP_S": "0.1"}
     job = server.training(checkpoint={"every_steps": 20, "storage": f"{BUCKET}/jobs"}, env=env)
     wait_for("a checkpoint", lambda: job.items("checkpoints"), 120)
@@ -81,8 +72,7 @@ def test_a_training_with_checkpoints_in_s3_survives_a_kill_restarts_of_services_
     assert (incident["cause"], incident["restored_from"]) == ("signal", "memory")
     assert incident["lost_steps"] <= 1
 
-    server.run(1, "systemctl restart keepstep-api keepstep-reconciler")
-    wait_for("the server is back", server._is_ready, 120)
+    server.crash_server()
     job.wait_step(job.get()["step"] + 20)
     assert len(job.items("incidents")) == 1
 
@@ -92,7 +82,7 @@ def test_a_training_with_checkpoints_in_s3_survives_a_kill_restarts_of_services_
     assert (incident["cause"], incident["restored_from"]) == ("node_lost", "peer")
     wait_for("training goes on", lambda: (job.get()["step"] or 0) > saved, 60)
     hosts.boot(lost)
-    wait_for("the machine is back", lambda: len([n for n in server.get("/nodes")["items"] if n["state"] == "READY"]) == 1 + WORKERS, 120)
+    server.wait_for_nodes(server.workers)
     (hosts.shared / "enough").touch()
     assert job.wait()["state"] == "SUCCEEDED"
 
@@ -155,7 +145,7 @@ def kill_monitor(hosts: Hosts, number: int) -> None:
 
 @contextmanager
 def raylet_killed(hosts: Hosts, number: int) -> Iterator[None]:
-    """systemd restarts the worker by itself."""
+    """`keepstep join` restarts the node by itself."""
     (raylet,) = hosts.processes(number, "raylet")
     raylet.kill()
     yield
@@ -256,7 +246,7 @@ def test_random_kills_of_a_large_job_on_a_slow_network(hosts: Hosts, server: Dep
     def repair() -> None:
         while off:
             hosts.boot(off.pop())
-        wait_for("all are back", lambda: [node["state"] for node in server.get("/nodes")["items"]].count("READY") == 1 + WORKERS, 180)
+        server.wait_for_nodes(server.workers)
         server.forgive_nodes()
 
     kills: dict[str, Kill] = {

@@ -30,7 +30,7 @@ if sys.argv[1] == "up":
     notify = take_notifier()
     subprocess.Popen(["sleep", "infinity"], start_new_session=True)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    notify(json.dumps([sys.argv[2], os.environ["ODD"]]))
+    notify(json.dumps([sys.argv[2], os.environ["ODD"]]).encode().hex())
     signal.pause()
 """
 needs_systemd = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
@@ -95,7 +95,7 @@ def test_systemd_runs_down_at_a_reboot_but_not_after_a_crash_or_an_exit(hosts: H
 
     text = units.render_server([sys.executable, "-c", PROGRAM_WITH_CHILD], [ODD], [])
     install = f"from api.cli.service.systemd import install; print(install('keepstep-server', {text!r}, dict(ODD={ODD!r})))"
-    assert json.loads(hosts.run(1, shlex.join([sys.executable, "-c", install]))) == [ODD, ODD]
+    assert json.loads(bytes.fromhex(hosts.run(1, shlex.join([sys.executable, "-c", install])))) == [ODD, ODD]
     assert hosts.run(1, "stat -c %a /etc/keepstep/keepstep-server.env") == "600\n"
     (child,) = hosts.processes(1, "sleep")
     hosts.run(1, "systemctl kill --kill-who=main --signal=KILL keepstep-server")

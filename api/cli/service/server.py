@@ -78,7 +78,7 @@ def _collect_variables(settings: Settings) -> dict[str, str]:
         if path is not None and not path.is_absolute():
             values[name] = path.absolute()
     if (database := sqlite_path(settings.database_url)) and "KEEPSTEP_DATABASE_URL" in os.environ:
-        values["DATABASE_URL"] = make_url(settings.database_url).set(database=str(database.absolute()))
+        values["DATABASE_URL"] = make_url(settings.database_url).set(database=str(database))
     return os.environ | {f"KEEPSTEP_{name}": str(value) for name, value in values.items()}
 
 

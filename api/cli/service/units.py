@@ -53,6 +53,7 @@ ProtectKernelTunables=yes
 ProtectSystem=full
 RestrictSUIDSGID=yes
 SystemCallArchitectures=native
+SystemCallFilter=~@reboot @swap
 
 [Install]
 WantedBy=multi-user.target

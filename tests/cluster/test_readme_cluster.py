@@ -1,0 +1,150 @@
+"""Three machines become a cluster with only the README's commands. Each can reboot while a job trains across all of them."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from tests.cluster.conftest import Job, wait_for
+from tests.cluster.deployed import STATE_DIR, ReadmeCluster, commands
+from tests.cluster.hosts import NEEDS_HOSTS, NETWORK, booted
+from tests.cluster.moving import assert_undisturbed, moving, node_of
+
+pytestmark = [pytest.mark.exhaustive, pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(1200), NEEDS_HOSTS]
+ALL, STRANGER = (1, 2, 3), 4
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[ReadmeCluster]:
+    with booted(STRANGER) as hosts:
+        cluster = ReadmeCluster(hosts)
+        for number in (*ALL, STRANGER):
+            cluster.install_program(number)
+        cluster.start_server()
+        for number in ALL[1:]:
+            cluster.run(number, cluster.join_line)
+        cluster.wait_for_nodes(ALL)
+        yield cluster
+
+
+@contextmanager
+def changed(cluster: ReadmeCluster, number: int, change: str, repair: str) -> Iterator[None]:
+    cluster.run(number, change)
+    try:
+        yield
+    finally:
+        cluster.run(number, repair)
+
+
+def refusal(cluster: ReadmeCluster, line: str) -> str:
+    """Return the only error of a join. It must leave nothing on the machine."""
+    progress, error = cluster.run(STRANGER, f"! {line} 2>&1").splitlines()
+    assert (progress, error[:7]) == ("checking this machine ...", "error: ")
+    cluster.run(STRANGER, f"test ! -e {STATE_DIR}; test ! -e /etc/systemd/system/keepstep-node.service")
+    return error
+
+
+def test_a_wrong_token(cluster: ReadmeCluster) -> None:
+    error = refusal(cluster, re.sub(r"\w{16}(?= --service)", "0" * 16, cluster.join_line))
+    assert re.search("token.*keepstep node add", error)
+
+
+def test_an_expired_token(cluster: ReadmeCluster) -> None:
+    line = cluster.run(1, "keepstep node add --expires-in 1s").strip()
+    time.sleep(2)
+    assert re.search("expired.*keepstep node add", refusal(cluster, line))
+
+
+@pytest.mark.skipif(shutil.which("iptables") is None, reason="needs iptables")
+@pytest.mark.parametrize(("number", "ports"), [(1, "8765"), (1, "6379"), (STRANGER, "1024:65535")])
+def test_a_closed_port(cluster: ReadmeCluster, number: int, ports: str) -> None:
+    source = cluster.hosts.address(STRANGER if number == 1 else 1)
+    with changed(cluster, number, f"iptables -A INPUT -s {source} -p tcp --syn --dport {ports} -j REJECT", "iptables -F"):
+        error = refusal(cluster, cluster.join_line)
+    assert cluster.hosts.address(number) in error
+    assert "firewall" in error
+
+
+def test_another_version(cluster: ReadmeCluster) -> None:
+    folder = "/opt/old/keepstep-0.0.1.dist-info"
+    cluster.run(STRANGER, f"mkdir -p {folder}; printf 'Name: keepstep\nVersion: 0.0.1\n' > {folder}/METADATA")
+    assert re.search(r"versions: .*0\.0\.1", refusal(cluster, f"PYTHONPATH=/opt/old {cluster.join_line}"))
+
+
+def test_a_storage_that_is_only_a_copy(cluster: ReadmeCluster) -> None:
+    with changed(cluster, STRANGER, "cp -a /srv /opt/copy; mount --bind /opt/copy /srv", "umount /srv"):
+        assert re.search("storage: .*/srv/storage", refusal(cluster, cluster.join_line))
+
+
+def test_the_doctor_sees_all_machines_and_the_example_trains_on_them(cluster: ReadmeCluster) -> None:
+    doctor, submit = cluster.check_and_train.splitlines()
+    report = cluster.run(1, doctor)
+    assert all(f"host-{number}" in report for number in ALL), report
+    cluster.run(1, f"{submit} --set 'command=python train.py --steps 10 --sample 1'")
+    (job,) = (job for job in json.loads(cluster.run(1, "keepstep ls --json"))["items"] if job["name"] == "char-lm")
+    assert job["state"] == "SUCCEEDED"
+    assert len(Job(cluster, job["id"]).items("attempts")[-1]["nodes"]) == 3
+
+
+def test_a_crash_of_the_server_and_a_reboot_of_each_machine_lose_no_step(cluster: ReadmeCluster) -> None:
+    hosts, job = cluster.hosts, moving(cluster, {"nodes": 3})
+
+    def wait_for_training() -> None:
+        cluster.wait_for_nodes(ALL)
+        job.wait_step(max(step for step, _ in finished_steps(job)) + 5, 180)
+
+    assert {node_of(job, rank)["name"] for rank in range(3)} == {"host-1", "host-2", "host-3"}
+    cluster.crash_server()
+    wait_for_training()
+    assert (job.get()["attempt"], job.items("incidents")) == (1, [])
+    for number in reversed(ALL):
+        hosts.shut_down(number)
+        hosts.boot(number)
+        wait_for_training()
+    assert not any(incident["lost_steps"] for incident in job.items("incidents"))
+    steps = finished_steps(job)
+    assert len(steps) == len(set(steps)), "no rank has made a step twice"
+    assert_undisturbed(job, attempts=4)
+
+
+def finished_steps(job: Job) -> list[tuple[int, int]]:
+    """Return (step, rank) as the script has noted them."""
+    return [(step, rank) for step, _, rank, _ in map(json.loads, (job.home / "work" / "samples").read_text().splitlines())]
+
+
+def test_a_cordon_survives_a_reboot_with_a_new_address(cluster: ReadmeCluster) -> None:
+    with changed(cluster, 1, "keepstep node cordon host-3 --reason 'a loud fan'", "keepstep node uncordon host-3 --reason repaired"):
+        cluster.hosts.shut_down(3)
+        cluster.hosts.change_address(3, f"{NETWORK}.33")
+        cluster.hosts.boot(3)
+        wait_for("the new address", lambda: cluster.get("/nodes/host-3")["address"] == f"{NETWORK}.33", 120)
+        assert cluster.get("/nodes/host-3")["cordon"]["reason"] == "a loud fan"
+    cluster.wait_for_nodes(ALL)
+
+
+def test_the_services_can_be_updated_and_show_no_secret(cluster: ReadmeCluster) -> None:
+    cluster.run(1, "keepstep down; sleep 3; ! systemctl is-active keepstep-server")
+    for number, command in ((1, "up"), (2, "join")):
+        cluster.run(number, f"AWS_SECRET_ACCESS_KEY='top $ecret' keepstep {command} --service")
+        assert {raylet.environ()["AWS_SECRET_ACCESS_KEY"] for raylet in cluster.hosts.processes(number, "raylet")} == {"top $ecret"}
+    cluster.wait_for_nodes(ALL)
+    ray_token = json.loads(cluster.run(1, f"cat {STATE_DIR}/network.json"))["token"]
+    secrets = ("top $ecret", "ksjoin_", ray_token, cluster.run(1, f"cat {STATE_DIR}/token").strip())
+    for number in ALL:
+        readable = cluster.run(number, "journalctl; systemctl cat 'keepstep-*'; systemctl show 'keepstep-*'")
+        assert [secret for secret in secrets if secret in readable] == []
+
+
+def test_a_machine_leaves_and_joins_again(cluster: ReadmeCluster) -> None:
+    (leave,) = commands("docs/how-to/several-machines.md", "Leave and uninstall")
+    cluster.run(2, leave)
+    assert cluster.hosts.processes(2, "raylet") == []
+    assert "has not joined" in cluster.run(2, "! keepstep join --service 2>&1")
+    cluster.run(2, cluster.join_line)
+    cluster.wait_for_nodes(ALL)
