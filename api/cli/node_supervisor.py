@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from pydantic import BaseModel
@@ -42,10 +42,10 @@ class NodeOrder(BaseModel):
 
 
 class NodeSupervisor:
-    """``environment``: the node's."""
+    """``environment``: the node's. ``joined`` gets the head's address each time that the node has joined."""
 
-    def __init__(self, order: NodeOrder, environment: Mapping[str, str]) -> None:
-        self._order, self._environment = order, environment
+    def __init__(self, order: NodeOrder, environment: Mapping[str, str], joined: Callable[[str], None] | None = None) -> None:
+        self._order, self._environment, self._joined = order, environment, joined
         self._child: subprocess.Popen[bytes] | None = None
         self._is_stopping = False
         self._is_joined = False  # the latest child
@@ -106,6 +106,8 @@ class NodeSupervisor:
             for line in reports:
                 problem = line.strip()
                 self._is_joined |= not problem
+                if self._joined and not problem:
+                    self._joined(self._order.head)
         code = self._child.wait()
         return problem or f"the node ended with exit code {code}; see {self._order.log or 'the output above'}"
 

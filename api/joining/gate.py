@@ -12,6 +12,7 @@ import shlex
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from pathlib import Path
 from typing import cast
 
 from cryptography import x509
@@ -44,16 +45,29 @@ class InvalidToken(Exception):
     """The text says why, without the token."""
 
 
+def read_pin(certificate: Path) -> str:
+    return compute_pin(x509.load_pem_x509_certificates(certificate.read_bytes())[0])
+
+
+def make_invitation(url: str, token: JoinToken, as_service: bool) -> Invitation:
+    """``as_service``: the server is one, so its nodes should be too."""
+    command = shlex.join(["keepstep", "join", url, "--token", token.text, *["--service"] * as_service])
+    return {"command": command, "url": url, "token": token.text, "expires_at": utc(token.expires_at)}
+
+
 class JoinGate:
     """``url``: the server's own. ``find_cluster``: returns the embedded cluster, if it runs."""
 
-    def __init__(self, settings: Settings, control: Control, url: str, find_cluster: Callable[[], Cluster | None]) -> None:
+    def __init__(
+        self, settings: Settings, control: Control, url: str, find_cluster: Callable[[], Cluster | None], as_service: bool = False
+    ) -> None:
         self._settings, self._control, self._url, self._find_cluster = settings, control, url, find_cluster
+        self._as_service = as_service
         self._server_token = access_token(settings)
         self._probe_ports = _ProbePorts()
         self._pin = ""
         if settings.cluster_host and settings.tls_certificate:  # read now, as the server does: a renewal may replace the file
-            self._pin = compute_pin(x509.load_pem_x509_certificates(settings.tls_certificate.read_bytes())[0])
+            self._pin = read_pin(settings.tls_certificate)
 
     def require_open(self, scheme: str = "https") -> None:
         """Raise Refused unless machines can join."""
@@ -66,8 +80,7 @@ class JoinGate:
         """``issuer``: see JoinToken. Raises Refused."""
         self.require_open()
         token = JoinToken(self._pin, int(self._control.clock.now() + lifetime_s), issuer).sign(self._server_token)
-        command = shlex.join(["keepstep", "join", self._url, "--token", token.text])
-        return {"command": command, "url": self._url, "token": token.text, "expires_at": utc(token.expires_at)}
+        return make_invitation(self._url, token, self._as_service)
 
     async def find_issuer(self, text: str) -> Principal:
         """Return the admin who has created a join token. Raises InvalidToken, Unavailable."""

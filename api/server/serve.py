@@ -86,6 +86,7 @@ def serve(
     gpus_per_node: int | None = None,
     *,
     adopts_storage: bool = False,
+    as_service: bool = False,
     say: Callable[[str], None] = log.info,
 ) -> None:
     """Run a server until a signal arrives. For other arguments and errors see ``bootstrap.running``."""
@@ -108,7 +109,7 @@ def serve(
         control = stack.enter_context(
             bootstrap.running(settings, role, nodes, gpus_per_node, guards, adopts_storage=adopts_storage, say=say)
         )
-        gate = JoinGate(settings, control, address, partial(embedded_cluster.find, settings.state_dir))
+        gate = JoinGate(settings, control, address, partial(embedded_cluster.find, settings.state_dir), as_service)
 
         def announce() -> None:
             stack.enter_context(

@@ -57,6 +57,7 @@ def test_a_wrong_token(cluster: ReadmeCluster) -> None:
 
 def test_an_expired_token(cluster: ReadmeCluster) -> None:
     line = cluster.run(1, "keepstep node add --expires-in 1s").strip()
+    assert line.endswith(" --service")
     time.sleep(2)
     assert re.search("expired.*keepstep node add", refusal(cluster, line))
 
@@ -86,8 +87,8 @@ def test_the_doctor_sees_all_machines_and_the_example_trains_on_them(cluster: Re
     doctor, submit = cluster.check_and_train.splitlines()
     report = cluster.run(1, doctor)
     assert all(f"host-{number}" in report for number in ALL), report
-    cluster.run(1, f"{submit} --set 'command=python train.py --steps 10 --sample 1'")
-    (job,) = (job for job in json.loads(cluster.run(1, "keepstep ls --json"))["items"] if job["name"] == "char-lm")
+    cluster.run(1, submit)
+    (job,) = (job for job in json.loads(cluster.run(1, "keepstep ls --json"))["items"] if job["name"] == "train")
     assert job["state"] == "SUCCEEDED"
     assert len(Job(cluster, job["id"]).items("attempts")[-1]["nodes"]) == 3
 
@@ -124,14 +125,14 @@ def test_a_cordon_survives_a_reboot_with_a_new_address(cluster: ReadmeCluster) -
         cluster.hosts.change_address(3, f"{NETWORK}.33")
         cluster.hosts.boot(3)
         wait_for("the new address", lambda: cluster.get("/nodes/host-3")["address"] == f"{NETWORK}.33", 120)
-        assert cluster.get("/nodes/host-3")["cordon"]["reason"] == "a loud fan"
+        assert [cordon["reason"] for cordon in cluster.get("/nodes/host-3")["cordons"]] == ["a loud fan"]
     cluster.wait_for_nodes(ALL)
 
 
 def test_the_services_can_be_updated_and_show_no_secret(cluster: ReadmeCluster) -> None:
     cluster.run(1, "keepstep down; sleep 3; ! systemctl is-active keepstep-server")
-    for number, command in ((1, "up"), (2, "join")):
-        cluster.run(number, f"AWS_SECRET_ACCESS_KEY='top $ecret' keepstep {command} --service")
+    for number, command in ((1, "keepstep up --service"), (2, "keepstep join --service"), (3, cluster.join_line)):
+        cluster.run(number, f"AWS_SECRET_ACCESS_KEY='top $ecret' {command}")
         assert {raylet.environ()["AWS_SECRET_ACCESS_KEY"] for raylet in cluster.hosts.processes(number, "raylet")} == {"top $ecret"}
     cluster.wait_for_nodes(ALL)
     ray_token = json.loads(cluster.run(1, f"cat {STATE_DIR}/network.json"))["token"]

@@ -10,6 +10,8 @@ from typing import Annotated, NoReturn
 import typer
 
 from api.cli.commands.machine import Address, Cpus, Gpus, Labels, Memory, Name, parse_labels
+from api.cli.commands.server import Service
+from api.cli.service import systemd, units
 from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson
 from keepstep.client.errors import SettingsError
@@ -30,6 +32,7 @@ def join(
     gpus: Gpus = None,
     memory_gb: Memory = None,
     label: Labels = None,
+    service: Service = False,
     as_json: AsJson = False,
     state_dir: NodeStateDir = None,
 ) -> None:
@@ -40,19 +43,37 @@ def join(
 
     After that, `keepstep join` alone continues with the same options. It needs no token.
     """
+    from api.cli.service import node as node_service
     from api.joining import applicant, membership
     from orchestrator.adapters.ray.network_node import Machine
 
-    folder = state_folder(state_dir)
+    say = (lambda _: None) if as_json else show.remark
+    folder = _choose_service_folder(state_dir) if service else state_folder(state_dir)
     machine = Machine(address, cpus, gpus, memory_gb, labels=parse_labels(label), name=name)
-    if url is not None:
+    join_token = token or os.environ.get(TOKEN_VARIABLE, "")
+    if url is not None and service and systemd.is_running(units.NODE):
+        node_service.replace_membership(folder, url, join_token, machine, say)
+    elif url is not None:
         membership.require_no_node(folder)
-        if not as_json:
-            show.remark("checking this machine ...")
-        membership.save(folder, applicant.apply(url, token or os.environ.get(TOKEN_VARIABLE, ""), machine))
+        say("checking this machine ...")
+        membership.save(folder, applicant.apply(url, join_token, machine))
     elif token is not None or machine != Machine():
         raise SettingsError("URL: is missing; add your options to the line that `keepstep node add` prints on the server")
-    _run_member(folder, as_json, has_token=url is not None)
+    if not service:
+        _run_member(folder, as_json, has_token=url is not None)
+        return
+    head = node_service.install(folder, _node_environment(), say)
+    if as_json:
+        show.as_json({"cluster": head})
+    else:
+        show.line(f"this machine has joined {head}, and rejoins at each boot")
+
+
+def _choose_service_folder(given: Path | None) -> Path:
+    systemd.require_root_and_systemd()
+    folder = state_folder(systemd.find_state_dir(units.NODE, given))
+    systemd.adopt_environment(units.NODE, folder)
+    return folder
 
 
 def _run_member(folder: Path, as_json: bool, has_token: bool) -> None:
@@ -64,7 +85,8 @@ def _run_member(folder: Path, as_json: bool, has_token: bool) -> None:
         _restart_without_secrets(folder, as_json, environment)
     with membership.only_one_node(folder):
         order = NodeOrder(machine=member.machine, head=member.head, as_json=as_json, log=folder / "node.log")
-        NodeSupervisor(order, environment | member.ray_variables).run()
+        notify = systemd.take_notifier()
+        NodeSupervisor(order, os.environ | member.ray_variables, notify).run()
 
 
 def _node_environment() -> dict[str, str]:

@@ -19,6 +19,7 @@ import typer
 
 from api import server_record
 from api.cli.commands.settings import load_settings
+from api.cli.service import systemd
 from keepstep.cli.commands import show
 from keepstep.cli.commands.nodes import show_invitation
 from keepstep.cli.commands.options import AsJson, StateDir
@@ -40,6 +41,7 @@ GOODBYE = {
     Role.RECONCILER: "\nreconciler stopped. Running jobs continue; waiting and lost jobs start when a reconciler runs again.",
 }
 Port = Annotated[int | None, typer.Option(min=0, max=65535, help="TCP port. 0 picks a free one.  [default: 8765]")]
+Service = Annotated[bool, typer.Option("--service", help="Install or update a systemd service that survives reboots. Needs root.")]
 Host = Annotated[str | None, typer.Option(help="Address to listen on.  [default: 127.0.0.1]")]
 
 
@@ -56,6 +58,7 @@ def up(
     storage: Annotated[
         str | None, typer.Option(help="Folder or bucket for the files of jobs.  [default: as last time, or in the state folder]")
     ] = None,
+    service: Service = False,
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
@@ -67,10 +70,34 @@ def up(
     With --host, the server uses HTTPS, and other machines can join until `keepstep down`. They all need the same --storage. Your jobs and
     their files come along.
     """
+    if service:
+        systemd.require_root_and_systemd()
+        from api.cli.service.server import choose_state_dir
+
+        state_dir = choose_state_dir(state_dir)
     chosen = load_settings(state_dir, port=port, host=host, storage=storage)
     if nodes == 0 and chosen.cluster_host is None:
         raise typer.BadParameter("with 0 nodes, only other machines can train; add `--host ADDRESS`", param_hint="'--nodes'")
-    _serve(chosen, Role.UP, as_json, nodes, gpus_per_node, adopts_storage=storage is not None)
+    if service:
+        _install_service(chosen, as_json, nodes, gpus_per_node)
+    else:
+        _serve(chosen, Role.UP, as_json, nodes, gpus_per_node, adopts_storage=storage is not None)
+
+
+def _install_service(chosen: Settings, as_json: bool, nodes: int | None, gpus_per_node: int | None) -> None:
+    from api.cli.service import server
+
+    running = server.install(chosen, nodes, gpus_per_node, (lambda _: None) if as_json else show.remark)
+    invitation = server.invite(running) if chosen.cluster_host else None
+    if as_json:
+        show.as_json({"address": running.address, "state_dir": str(chosen.state_dir), "pid": running.pid, "join": invitation})
+        return
+    show.line(f"KeepStep listens at {running.address}, and starts at each boot.\nState folder: {chosen.state_dir}")
+    show.line("As root, `keepstep open` signs you in, and `keepstep down` stops it.")
+    if invitation:
+        show_invitation(invitation)
+    if obstacle := explain_join_obstacle(chosen):
+        show.remark(obstacle)
 
 
 def api(port: Port = None, host: Host = None, as_json: AsJson = False, state_dir: StateDir = None) -> None:
@@ -101,8 +128,12 @@ def _serve(
 ) -> None:
     from api.server.serve import Stop, serve
 
+    notify = systemd.take_notifier()
+
     def ready(address: str, invitation: Invitation | None) -> None:
         slow.cancel()
+        if notify:
+            notify(address)
         if _prints_to_journal():
             invitation = None
         if as_json:
@@ -126,7 +157,7 @@ def _serve(
     slow.daemon = True
     slow.start()
     try:
-        serve(chosen, role, ready, nodes, gpus_per_node, adopts_storage=adopts_storage, say=say)
+        serve(chosen, role, ready, nodes, gpus_per_node, adopts_storage=adopts_storage, as_service=notify is not None, say=say)
     except Stop:
         show.remark("\nstopped before the server was ready")
         raise typer.Exit(show.INTERRUPTED) from None

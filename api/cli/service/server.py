@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,12 +13,16 @@ from sqlalchemy import make_url
 
 from api import server_record
 from api.cli.service import systemd, units
+from api.joining.gate import make_invitation, read_pin
+from api.joining.tokens import LIFETIME_S, JoinToken
+from keepstep.client.answers import Invitation
 from keepstep.client.errors import SettingsError
-from keepstep.client.finding import state_folder
+from keepstep.client.finding import ServerRecord, record, state_folder
 from orchestrator import maintenance
 from orchestrator.adapters.db.engine import sqlite_path
 from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.adapters.ray.cluster_network import resolve_host
+from orchestrator.errors import Unavailable
 from orchestrator.settings import Settings
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import is_own, owner
@@ -52,8 +57,8 @@ def _explain_takeover(folder: Path) -> str:
     return f"run `keepstep down` without sudo, then `sudo chown -R root: {path}`, and then this command with `--state-dir {path}`"
 
 
-def install(settings: Settings, nodes: int | None, gpus_per_node: int | None, say: Callable[[str], None]) -> None:
-    """Install or update the service, and wait until it answers. Raises SettingsError, Unavailable."""
+def install(settings: Settings, nodes: int | None, gpus_per_node: int | None, say: Callable[[str], None]) -> ServerRecord:
+    """Install or update the service, and return its record once it answers. Raises SettingsError, Unavailable."""
     if settings.cluster_host:
         resolve_host(settings.cluster_host)  # a typo must not stop the running service
     prepare_state_dir(settings.state_dir)
@@ -62,13 +67,21 @@ def install(settings: Settings, nodes: int | None, gpus_per_node: int | None, sa
         raise SettingsError(f"--service: a server already runs on {settings.state_dir}; stop it with Ctrl-C, and run this command again")
     with server_record.only_one(settings.state_dir):
         if embedded_cluster.find(settings.state_dir):  # outside of the unit, a reboot would kill it before its jobs are saved
-            say("saving the running jobs, which continue in the service ...")
-            maintenance.save_and_end_cluster(settings, "must restart inside the service")
-    size = {"--nodes": nodes, "--gpus-per-node": gpus_per_node}
-    options = [f"{name}={value}" for name, value in size.items() if value is not None]
+            maintenance.save_and_end_cluster(settings, "must restart inside the service", say)
+    given = {"--storage": settings.storage, "--nodes": nodes, "--gpus-per-node": gpus_per_node}
+    options = [f"{name}={value}" for name, value in given.items() if value is not None]
     say(f"starting {units.SERVER} ...")
     systemd.install(units.SERVER, units.render_server(systemd.PROGRAM, options, systemd.list_mounts()), _collect_variables(settings))
     _link_as_default(settings.state_dir, say)
+    if (running := record(settings.state_dir)) is None:
+        raise Unavailable(f"{units.SERVER} has stopped again; `journalctl -u {units.SERVER}` shows why")
+    return running
+
+
+def invite(running: ServerRecord) -> Invitation:
+    """Return the line for other machines. The service must not print it, because other users may read the journal."""
+    token = JoinToken(read_pin(Path(running.certificate)), int(time.time() + LIFETIME_S))
+    return make_invitation(running.address, token.sign(running.token), as_service=True)
 
 
 def _collect_variables(settings: Settings) -> dict[str, str]:

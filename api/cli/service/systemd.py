@@ -65,6 +65,10 @@ def is_running(name: str) -> bool:
     return _show(name)["ActiveState"] not in ("inactive", "failed")
 
 
+def start(name: str) -> None:
+    _systemctl("start", name)
+
+
 def stop(name: str, say: Callable[[str], None]) -> None:
     if is_running(name):
         say(f"stopping {name}; its jobs save their state first ...")
@@ -81,7 +85,7 @@ def install(name: str, unit: str, variables: Mapping[str, str]) -> str:
     _systemctl("enable", name)  # this also reloads the unit
     began = time.time()
     with suppress(Unavailable):  # the journal says more
-        _systemctl("start", name)
+        start(name)
     if (report := _wait_until_ready(name)) is not None:
         return report
     output = _read_journal(name, began)

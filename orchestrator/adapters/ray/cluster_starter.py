@@ -20,6 +20,7 @@ from workers.preparation import cache, engines
 from workers.system.private_files import private_file
 from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK
 
+HEALTH_TIMEOUT = "RAY_health_check_timeout_ms"  # how soon a silent machine counts as lost
 STARTER = "orchestrator.adapters.ray.local_nodes"
 _OBJECT_STORE_BYTES = 200 * 1024**2  # shared by all nodes
 _OBJECT_STORE_MIN_BYTES = 80 * 1024**2  # per node; Ray requires 75 MiB
@@ -90,4 +91,6 @@ def _environment(state_dir: Path, cluster: Cluster) -> dict[str, str]:
         "RAY_USAGE_STATS_ENABLED": "0",
         "RAY_raylet_start_wait_time_s": "5",  # limit of one check for a registered raylet; the starter repeats it
     }
+    if timeout := os.environ.get(HEALTH_TIMEOUT):
+        own[HEALTH_TIMEOUT] = timeout
     return inherited | cluster.ray_variables | folder_variables(cluster) | own

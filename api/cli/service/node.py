@@ -1,0 +1,38 @@
+"""`keepstep join --service`: checks the machine, and hands its membership over to systemd."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from api.cli.service import systemd, units
+from api.joining import applicant, membership, messages
+from api.joining.pinned_server import PinnedServer
+from orchestrator.adapters.ray import node_drain
+from orchestrator.adapters.ray.network_node import Machine
+
+NOTICE_S = 5.0  # for the server to see that the node has left
+
+
+def replace_membership(state_dir: Path, url: str, token: str, machine: Machine, say: Callable[[str], None]) -> None:
+    """Join again while the service runs, and leave it stopped. If a check fails, it continues as before. Raises as ``applicant.apply``."""
+    PinnedServer(url, token).ask(messages.FACTS, None, messages.ServerFacts)  # an expired token must not interrupt jobs
+    systemd.stop(units.NODE, say)
+    try:
+        say("checking this machine ...")
+        time.sleep(NOTICE_S)
+        membership.save(state_dir, applicant.apply(url, token, machine))
+    except BaseException:
+        systemd.start(units.NODE)
+        raise
+
+
+def install(state_dir: Path, variables: Mapping[str, str], say: Callable[[str], None]) -> str:
+    """Install or update the service, and return the cluster's address once the node has joined. Raises SettingsError, Unavailable."""
+    head = membership.load(state_dir).head
+    unit = units.render_node(systemd.PROGRAM, node_drain.read_limit(), systemd.list_mounts())
+    systemd.stop(units.NODE, say)
+    membership.require_no_node(state_dir)
+    say(f"starting {units.NODE}, which waits for the cluster at {head} ...")
+    return systemd.install(units.NODE, unit, {**variables, systemd.STATE_DIR: str(state_dir)})
