@@ -47,8 +47,7 @@ def main() -> None:
     # The head offers no CPUs, so only coordinators run there.
     address = wanted["address"]
     if not address:
-        name = machine_name() if wanted["host"] else "head"
-        head = start(node_name=name, temp_dir=wanted["temp_dir"], num_cpus=0, num_gpus=0, gcs_server_port=wanted["port"])
+        head = start(node_name="head", temp_dir=wanted["temp_dir"], num_cpus=0, num_gpus=0, gcs_server_port=wanted["port"])
         _tend_folder(head)
         address = head.gcs_address
     sockets = (Path(wanted["temp_dir"]) / "session_latest").resolve() / "sockets"
