@@ -144,6 +144,7 @@ def _serve(
                 show.line("Open that address in a browser, or run `keepstep open`, which also signs you in.")
             show.line(f"State folder: {chosen.state_dir}\nCtrl-C stops it; jobs keep running.")
             if invitation:
+                sys.stdout.flush()  # in a shared log, its remark must come after these lines
                 show_invitation(invitation)
             elif chosen.cluster_host:
                 show.line("To add a machine, run `keepstep node add`.")
