@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from orchestrator.adapters.ray import embedded_cluster
-from tests.cluster.conftest import AS_MODULE, running, wait_for
+from tests.cluster.conftest import AS_MODULE, Server, running, wait_for
 from tests.cluster.hosts import run
 
 pytestmark = [
@@ -45,7 +45,17 @@ def on_second(tmp_path: Path) -> Iterator[list[str]]:
         yield ["nsenter", f"--net=/run/netns/{name}", "env", *folders]
 
 
-def test_a_machine_joins_trains_and_follows_a_new_head(on_second: list[str], tmp_path: Path) -> None:
+def replace_head(server: Server, output: Path) -> None:
+    cluster = embedded_cluster.find(server.state_dir)
+    assert cluster is not None
+    embedded_cluster.head(cluster)["gcs_server"].kill()
+    wait_for("it has rejoined", lambda: output.read_text().count("has joined") == 2, 120)
+    wait_for("the server sees the new cluster", lambda: "reconnected to the Ray" in (server.state_dir / "server.log").read_text())
+
+
+# A job that has lost its head waits 75 s for its old ranks to end.
+@pytest.mark.parametrize("is_training", [False, pytest.param(True, marks=pytest.mark.exhaustive)])
+def test_a_machine_joins_trains_and_follows_a_new_head(on_second: list[str], tmp_path: Path, is_training: bool) -> None:
     output = tmp_path / "join.log"
     with ExitStack() as stack:
         server = stack.enter_context(running(tmp_path / "state", nodes=1, KEEPSTEP_HOST=FIRST))
@@ -60,23 +70,23 @@ def test_a_machine_joins_trains_and_follows_a_new_head(on_second: list[str], tmp
         assert "as second, and offers 2 CPUs, 0 GPUs" in output.read_text()
         assert "ksjoin_" not in f"{psutil.Process(node.pid).cmdline()} {(server.state_dir / 'server.log').read_text()}"
 
+        if not is_training:
+            replace_head(server, output)
         resources, checkpoint = {"nodes": 2, "processes_per_node": 1}, {"every_steps": 100_000, "snapshot_every_steps": 1}
         job = server.script("keeps_pace", framework="plain", resources=resources, checkpoint=checkpoint)
         job.wait_step(10)
-        cluster = embedded_cluster.find(server.state_dir)
-        assert cluster is not None
-        embedded_cluster.head(cluster)["gcs_server"].kill()
-        wait_for("it has rejoined", lambda: output.read_text().count("has joined") == 2, 120)
-        wait_for("the next attempt runs", lambda: (found := job.get())["attempt"] == 2 and found["state"] == "RUNNING", 180)
-        job.wait_step(max(job.noted(1)) + 3)
-        assert job.noted(1).count(5) == 1  # there is no checkpoint, so the snapshots have survived
+        if is_training:
+            replace_head(server, output)
+            wait_for("the next attempt runs", lambda: (found := job.get())["attempt"] == 2 and found["state"] == "RUNNING", 180)
+            job.wait_step(max(job.noted(1)) + 3)
+            assert job.noted(1).count(5) == 1  # there is no checkpoint, so the snapshots have survived
 
         node.terminate()
         assert node.wait(120) == 0
+        assert job.wait_state("PENDING")["checkpoint_step"] == job.noted(1)[-1]
 
         (other := tmp_path / "other" / "keepstep-9.9.dist-info").mkdir(parents=True)
         (other / "METADATA").write_text("Name: keepstep\nVersion: 9.9\n")
         for words in (command, [*AS_MODULE, "join", *command[-2:]]):
             done = subprocess.run([*on_second, f"PYTHONPATH={other.parent}", *words], capture_output=True, text=True, timeout=120)
             assert (done.returncode, "this machine has KeepStep 9.9, but the server has" in done.stderr) == (2, True), done.stderr
-        assert job.wait_state("PENDING")["checkpoint_step"] == job.noted(1)[-1]
