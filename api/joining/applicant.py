@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import time
+from contextlib import nullcontext
 from dataclasses import replace
 
 from api.joining import messages
@@ -31,11 +32,15 @@ def apply(url: str, token: str, machine: Machine) -> Membership:
     name = machine.name or machine_name()  # stored, because a cloud may rename the host with each new address
     try:
         address = _find_own_address(facts.head, machine.address)
-        with admission.listening(address) as ports:
-            request = messages.JoinRequest(name=name, address=address, ports=ports, failed_checks=[finding.name for finding in failed])
+        pledging = nullcontext("") if failed else storage_proof.leave_pledge(facts.storage)
+        with admission.listening(address) as ports, pledging as pledge:
+            checks = [finding.name for finding in failed]
+            request = messages.JoinRequest(name=name, address=address, ports=ports, failed_checks=checks, pledge=pledge)
             verdict = server.ask(messages.JOIN, request, messages.JoinVerdict, source=address)
     except Problem as problem:
         verdict = messages.JoinVerdict(problems=[f"address: {problem}; {problem.remedy}"], ray_token=None)
+    except storage_proof.StorageUnusable as error:
+        raise SettingsError(f"storage: {facts.storage} has stopped working here ({error}); fix that, and try again") from None
     if verdict.ray_token is None:
         raise SettingsError(*(f"{finding.name}: {finding.sentence}" for finding in failed), *verdict.problems)
     return Membership(head=facts.head, ray_token=verdict.ray_token, storage=facts.storage, machine=replace(machine, name=name))

@@ -2,6 +2,7 @@
 
 - A join token has no principal, so no other route accepts it. It ends with the admin's token that has created it.
 - Ray's token leaves only over TLS, and only after the audit log has an entry.
+- It goes only to someone who can write in the storage, because jobs may see a join token in a command line.
 - The server connects only to the address from which the request came, and sends nothing there.
 """
 
@@ -109,6 +110,8 @@ class JoinGate:
         cluster = self._running_cluster()
         nodes = [view.record.seen for view in self._control.nodes.nodes()]
         findings = [run_check("ports", _check_way_back, asked, caller), run_check("name", _check_is_new, asked, nodes)]
+        if not asked.failed_checks:
+            findings.append(run_check("storage", storage_proof.check_pledge, self._settings.storage, asked.pledge))
         problems = [finding for finding in findings if not finding.ok]
         failed = sorted({*asked.failed_checks, *(finding.name for finding in problems)})
         entry = AuditEntry(

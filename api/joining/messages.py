@@ -35,12 +35,15 @@ class StorageResponse(BaseModel):
 
 
 class JoinRequest(BaseModel):
-    """``ports``: where the machine listens at ``address``. ``failed_checks``: the names of those that it has run itself."""
+    """``ports``: where the machine listens at ``address``. ``failed_checks``: the names of those that it has run itself.
+
+    ``pledge``: from ``storage_proof.leave_pledge``; empty if a check has failed."""
 
     name: Text
     address: Text
     ports: list[Annotated[int, Field(ge=1024, le=65535)]] = Field(min_length=1, max_length=2)
     failed_checks: list[Text] = Field(max_length=20)
+    pledge: Text = ""
 
 
 class JoinVerdict(BaseModel):

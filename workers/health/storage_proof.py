@@ -7,10 +7,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 import secrets
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from typing import TypeVar
 
 from workers.checkpoint.storage import local_path, open_folder
@@ -83,6 +84,31 @@ def check_storage(url: str, ask_server: Callable[[str], str | None]) -> str:
     if why:
         raise Problem(f"the server cannot use its storage {url} ({why})", "run `keepstep doctor` on the server")
     return f"{url} is shared with the server"
+
+
+@contextmanager
+def leave_pledge(url: str) -> Iterator[str]:
+    """Yield a secret that shows ``check_pledge`` that we can write in the storage. Raises StorageUnusable.
+
+    The file is named after its hash, so whoever can only list the storage learns nothing."""
+    secret = secrets.token_hex(16)
+    _use(_write, url, _name_pledge(secret))
+    try:
+        yield secret
+    finally:
+        with suppress(StorageUnusable):
+            _use(_remove, url, _name_pledge(secret))
+
+
+def check_pledge(url: str, secret: str) -> str:
+    """Check on the server that the sender of ``secret`` has written in the storage. Raises Problem, StorageUnusable."""
+    if not _use(_exists, url, _name_pledge(secret)):
+        raise not_shared(url, OTHER_FILES)
+    return f"the machine can write in {url}"
+
+
+def _name_pledge(secret: str) -> str:
+    return f".check-{hashlib.sha256(secret.encode()).hexdigest()}"
 
 
 def not_shared(url: str, why: str) -> Problem:
