@@ -152,6 +152,7 @@ def assemble(
     closed: Sequence[str] = (),
     webhook_url: str | None = None,
     uids: range = DEFAULT_UIDS,
+    isolate_admins: bool = False,
 ) -> Control:
     """Create a server's parts without starting them. ``wake``: starts the next reconciler pass. ``cluster``: name of the Ray cluster.
     ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer. ``closed``: see Service."""
@@ -161,7 +162,7 @@ def assemble(
     folder_of = places.folder_of
     stored, costs = StoredCheckpoints(lambda: require_marker(store, storage)), costs or Costs(store, clock)
     inventory = Inventory(store, stored, folder_of)
-    unix_users = ProjectUsers(store, places, uids)
+    unix_users = ProjectUsers(store, places, uids, isolate_admins)
     service = Service(
         store, groups, nodes, clock, wake,
         secrets=secrets, bundle_exists=bundles.exists, stored=stored, inventory=inventory, folder_of=folder_of,
@@ -245,7 +246,7 @@ def running(
             sole=sole, ranks_may_outlive_ray=bool(settings.ray_address or settings.cluster_host), monitors=monitors_of(cluster, settings),
             proofs=NodeProofs(settings.storage, partial(cluster.call, "prove_storage"), settings.ray_address is None, wake.set),
             costs=Costs(store, clock, settings.prices, settings.currency), rules=settings.rules, uids=settings.uids,
-            user_limits=settings.user_limits,
+            user_limits=settings.user_limits, isolate_admins=settings.isolate_admins,
             closed=[str(settings.state_dir), "/proc", "/dev"],
             webhook_url=settings.webhook_url.get_secret_value() if settings.webhook_url else None,
         )  # fmt: skip

@@ -129,6 +129,7 @@ class Settings(BaseSettings):
         return self
 
     project_uids: str = Field(f"{DEFAULT_UIDS[0]}-{DEFAULT_UIDS[-1]}", description="range of the user and group ids that projects get")
+    isolate_admins: bool = Field(False, description="also give a Unix user to projects that have only admins; needs root")
 
     @field_validator("project_uids")
     @classmethod

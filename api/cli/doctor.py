@@ -196,7 +196,7 @@ def _isolation(settings: Settings) -> str:
         return "unknown until the database answers"
     if gaps := isolation_gaps(projects, users, inspect_isolation(settings.storage)):
         raise Problem(". ".join(gaps), "see “Keep jobs apart” in the guide “Share a cluster”")
-    shared = shared_projects(projects, users)
+    shared = projects if settings.isolate_admins else shared_projects(projects, users)
     names = [project.name for project in projects if project.unix_user or project in shared]
     if not names:
         return "only admins can run jobs"

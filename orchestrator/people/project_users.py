@@ -25,12 +25,15 @@ from workers.contract.group_spec import GroupSpec, UnixUser
 
 
 class ProjectUsers:
-    """``uids``: the range for new projects. Every method can raise Unavailable."""
+    """``uids``: the range for new projects. ``isolate_admins``: every project gets one with its first job.
 
-    def __init__(self, store: SqlStore, roots: Roots, uids: range) -> None:
+    Every method can raise Unavailable."""
+
+    def __init__(self, store: SqlStore, roots: Roots, uids: range, isolate_admins: bool = False) -> None:
         self._store = store
         self._roots = roots
         self._uids = uids
+        self._isolate_admins = isolate_admins
 
     def assign_uids(self) -> None:
         """Give a uid to each project whose members need one, as far as the range lasts."""
@@ -43,7 +46,7 @@ class ProjectUsers:
         """Return the Unix user of a job, and give its project a uid if it needs one. None: the job may run as root."""
         project = self._store.projects.all().get(job.project) or Project(job.project)
         uid = project.uid
-        needs_uid = uid is not None or self._has_other_authors(job, project)
+        needs_uid = uid is not None or self._isolate_admins or self._has_other_authors(job, project)
         if needs_uid and uid is None:
             uid = self._store.projects.assign_uid(project.name, self._uids)
         gets_folder = self._is_in_storage(job)
@@ -52,7 +55,7 @@ class ProjectUsers:
         if not needs_uid:
             return None
         # With a root server, Ray's token leads from any node to root.
-        optional = os.geteuid() != 0
+        optional = os.geteuid() != 0 and not self._isolate_admins
         if uid is None:
             refusal = f"all {len(self._uids)} uids of the setting project_uids are used; ask an admin to widen that range"
             return UnixUser("", gets_folder, optional=optional, refusal=refusal)

@@ -101,10 +101,16 @@ def test_the_server_accepts_its_settings(monkeypatch: pytest.MonkeyPatch, tmp_pa
         monkeypatch.setenv(each["name"], value)
     loaded = settings.load(tmp_path)
     assert None not in (loaded.token, loaded.secrets_key)
+    assert loaded.isolate_admins
     assert (loaded.storage, loaded.keep_days, loaded.public_url) == ("/storage/keepstep", 90, "https://keepstep.example.com")
     assert (loaded.ray_address, loaded.database_url) == ("ks-server-0:6379", "postgresql://keepstep@ks-database/keepstep")
     ports = {name: service["spec"]["ports"][0]["port"] for name, service in of_kind("Service").items()}
     assert ports == {"ks": loaded.port, "ks-server-0": 6379, "ks-database": 5432}
+
+
+@pytest.mark.parametrize("values", [RESTRICTED, "storage: {url: 's3://a/b'}", "server: {env: {KEEPSTEP_ISOLATE_ADMINS: false}}"])
+def test_where_jobs_of_admins_keep_rays_user(values: str) -> None:
+    assert {"name": "KEEPSTEP_ISOLATE_ADMINS", "value": "false"} in containers(values)["server"]["env"]
 
 
 def test_data_and_its_secret_outlive_the_release() -> None:

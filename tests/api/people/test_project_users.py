@@ -52,6 +52,12 @@ def test_admins_and_viewers_change_nothing(team: Team) -> None:
     assert list_uids(team.server) == {"default": None}
 
 
+def test_admins_can_be_isolated_too(server: Running) -> None:
+    users = ProjectUsers(server.control.store, server.control.roots, range(5000, 5001), isolate_admins=True)
+    user = users.choose_user(store_job(server))
+    assert (user.uid, user.optional, list_uids(server)) == (5000, False, {"default": 5000})
+
+
 def test_each_project_of_a_submitter_gets_its_own_uid_and_keeps_it(team: Team) -> None:
     team.add("ann", "submitter", "typo")
     assert list_uids(team.server)["default"] is None

@@ -50,6 +50,8 @@ spec:
           {{- $_ := set $env "KEEPSTEP_DATABASE_URL" (.Values.database.url | default (printf "postgresql://keepstep@%s-database/keepstep" $name)) }}
           {{- if not .Values.database.url }}{{ $_ := set $env "DATABASE_ADDRESS" (print $name "-database:5432") }}{{ end }}
           {{- with .Values.ingress.host }}{{ $_ := set $env "KEEPSTEP_PUBLIC_URL" (print "https://" .) }}{{ end }}
+          {{- /* A Unix user lacks the login for a bucket, and the nodes of another Ray may be unable to switch to it. */}}
+          {{- $_ := set $env "KEEPSTEP_ISOLATE_ADMINS" (and (eq .Values.podSecurity "baseline") (not (or .Values.storage.url .Values.rayAddress))) }}
           {{- $options := dict "root" . "server" true "env" (mergeOverwrite $env .Values.server.env) "envFrom" .Values.server.envFrom }}
           {{- include "keepstep.container" (set $options "mounts" (dict "state" "/state")) | nindent 10 }}
             - {name: PGPASSWORD, valueFrom: {{ include "keepstep.password" . }}}
