@@ -11,6 +11,7 @@ import os
 import re
 import shutil
 import stat
+from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
@@ -26,6 +27,7 @@ from workers.system.private_files import claim_folder, is_own_folder, make_priva
 from workers.system.unix_users import of_other_users, of_user
 
 CHUNK_BYTES = 64 << 20
+MAX_HOLE_BYTES = 4 << 30  # in all files of a user; the metrics of a rank have 8 MiB
 INCOMPLETE = "incomplete"  # the name of a folder while it is copied
 _MARK = re.compile(rf"({JOB}\.\d+)\.\d+@.+")
 
@@ -45,6 +47,8 @@ class SnapshotParking:
     def __init__(self, node_name: str, shm: Path, cache: Path) -> None:
         self._node_name, self._shm, self._cache = node_name, shm, cache
         self._parked = cache / f"snapshots-{node_name}"
+        self._hole_bytes: Counter[int] = Counter()  # by user
+        self._written_bytes = 0
 
     def find_unsaved(self, saved: Collection[str]) -> list[KeptFolder]:
         """Return this node's folders with snapshots, except those of the groups that have ``saved`` their state."""
@@ -69,11 +73,30 @@ class SnapshotParking:
                 with _rights_of(folder.uid):
                     descriptor = os.open(folder.path / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
                 with open(descriptor, "rb") as source:
-                    _write_to_disk(source, fresh / name, check_time)
+                    self._count_holes(os.fstat(descriptor), folder.uid)
+                    self._write_to_disk(source, fresh / name, check_time)
             shutil.rmtree(fresh.with_name(folder.path.name), ignore_errors=True)
             fresh.rename(fresh.with_name(folder.path.name))
         finally:
             shutil.rmtree(fresh, ignore_errors=True)
+
+    def _count_holes(self, info: os.stat_result, uid: int) -> None:
+        """Holes cost a job nothing, but their copy takes disk, memory and the time of other jobs."""
+        self._hole_bytes[uid] += max(0, info.st_size - info.st_blocks * 512)
+        if self._hole_bytes[uid] > MAX_HOLE_BYTES:
+            raise OSError("its user keeps large sparse files beside them")
+
+    def _write_to_disk(self, source: BinaryIO, path: Path, check_time: Callable[[], None]) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("wb") as target:
+            while chunk := source.read(CHUNK_BYTES):
+                check_time()
+                disk = shutil.disk_usage(path.parent)
+                if self._written_bytes + len(chunk) >= CHUNK_BYTES and disk.free < FREE_SHARE * disk.total:
+                    raise OSError("the disk of KEEPSTEP_NODE_CACHE is nearly full")
+                self._written_bytes += target.write(chunk)
+            target.flush()
+            os.fsync(target.fileno())
 
     def list_parked(self) -> list[KeptFolder]:
         users = self._parked.glob("[0-9]*") if is_own_folder(self._cache) else ()
@@ -87,6 +110,9 @@ class SnapshotParking:
             root = of_user(self._shm, folder.uid)
             claim_folder(root, folder.uid, FileUser.from_uid(folder.uid).gid)
             (self._shm / folder.path.name).mkdir(exist_ok=True)  # as ``record_group`` does, for the search for orphans
+        else:
+            with suppress(OSError):  # an empty one is such a record, for another user who has chosen this name
+                (root / folder.path.name).rmdir()
         if not os.path.lexists(root / folder.path.name):
             _copy_to_memory(folder, root / f"{INCOMPLETE}-{self._node_name}")
         shutil.rmtree(folder.path)
@@ -104,19 +130,6 @@ def _list_files(folder: Path) -> list[Path]:
     """Return the plain files of a node's folder and of its copies, relative to it."""
     copies = (path for path in folder.glob(NodeFiles(folder).copies("*").name) if stat.S_ISDIR(path.lstat().st_mode))
     return [path.relative_to(folder) for parent in (folder, *copies) for path in parent.iterdir() if stat.S_ISREG(path.lstat().st_mode)]
-
-
-def _write_to_disk(source: BinaryIO, path: Path, check_time: Callable[[], None]) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with path.open("wb") as target:
-        while chunk := source.read(CHUNK_BYTES):
-            check_time()
-            disk = shutil.disk_usage(path.parent)
-            if len(chunk) == CHUNK_BYTES and disk.free < FREE_SHARE * disk.total:
-                raise OSError("the disk of KEEPSTEP_NODE_CACHE is nearly full")
-            target.write(chunk)
-        target.flush()
-        os.fsync(target.fileno())
 
 
 def _copy_to_memory(folder: KeptFolder, fresh: Path) -> None:

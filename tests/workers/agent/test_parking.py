@@ -56,3 +56,36 @@ def test_root_reads_only_what_the_job_may_read(shm: Path, tmp_path: Path) -> Non
     with pytest.raises(PermissionError):
         parking.park(*parking.find_unsaved(()), lambda: None)
     assert not list(tmp_path.rglob("lineage.json"))
+
+
+def test_a_sparse_file_takes_neither_the_disk_nor_the_time_of_other_jobs(shm: Path, tmp_path: Path) -> None:
+    os.truncate(keep(shm, os.geteuid()) / "copies-7" / "state", 1 << 40)
+    parking = SnapshotParking("n0", shm, tmp_path)
+
+    def check_disk() -> None:
+        assert not any(path.stat().st_size for path in tmp_path.rglob("state"))
+
+    with pytest.raises(OSError, match="sparse"):
+        parking.park(*parking.find_unsaved(()), check_disk)
+
+
+def test_small_files_cannot_fill_the_disk(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("workers.agent.parking.FREE_SHARE", 1.0)
+    monkeypatch.setattr("workers.agent.parking.CHUNK_BYTES", 1000)
+    folder, parking = keep(shm, os.geteuid()), SnapshotParking("n0", shm, tmp_path)
+    for name in "ab":
+        (folder / name).write_bytes(bytes(999))
+    with pytest.raises(OSError, match="nearly full"):
+        parking.park(*parking.find_unsaved(()), lambda: None)
+
+
+@needs_root
+def test_another_users_folder_of_the_same_name_displaces_nothing(shm: Path, tmp_path: Path) -> None:
+    folder, parking = keep(shm, 0), SnapshotParking("n0", shm, tmp_path)
+    keep(shm, USER)
+    for unsaved in parking.find_unsaved(()):
+        parking.park(unsaved, lambda: None)
+        shutil.rmtree(unsaved.path)
+    for parked in sorted(parking.list_parked(), key=lambda one: one.uid, reverse=True):
+        parking.put_back(parked)
+    assert (folder / "copies-7" / "state").read_text() == "weights"
