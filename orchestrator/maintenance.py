@@ -158,7 +158,7 @@ def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None
 
     is_joinable = bool(remembered.load_host(settings.state_dir))
     alive = embedded_cluster.find(settings.state_dir) is not None
-    if not alive and not embedded_cluster.stop(settings.state_dir):
+    if not alive and not embedded_cluster.stop(settings.state_dir, keep_snapshots=save):
         return False, []
     lease, jobs = None, list[Job]()
     with database(settings.database_url) as engine:
@@ -172,7 +172,10 @@ def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None
                 jobs = _take_down(settings.model_copy(update={"ray_address": None}), SqlStore(engine), lease.fence, save, say)
         except Exception as error:  # the cluster must end in any case
             log.warning("cannot mark running jobs as taken down, so their end counts as a failure: %s: %s", type(error).__name__, error)
-        embedded_cluster.stop(settings.state_dir)
+        if save:
+            embedded_cluster.stop_and_park(settings.state_dir, _find_unsaved_jobs(engine), say)
+        else:
+            embedded_cluster.stop(settings.state_dir)
         if lease is not None:
             with suppress(Unavailable):  # then only a server with this state folder can take over
                 if is_joinable:
@@ -181,10 +184,20 @@ def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None
     return True, jobs
 
 
+def _find_unsaved_jobs(engine: Engine) -> set[str] | None:
+    """Return the ids of the jobs whose snapshots may be newer than their checkpoints; None if the database does not say."""
+    from orchestrator.adapters.db.store import SqlStore
+
+    try:
+        return {job.id for job in SqlStore(engine).open_jobs()[0] if job.turn.site}
+    except Exception:  # the cluster must end in any case
+        return None
+
+
 def _outwait_ranks(store: SqlStore, say: Callable[[str], None]) -> None:
     """Wait until ranks on joined machines have ended with their coordinators. The next cluster may know nothing of those machines."""
     jobs, attempts = store.open_jobs()
-    if not all(has_no_ranks_left(job, attempts[job.id]) for job in jobs if job.id in attempts):
+    if not all(has_no_ranks_left(attempts[job.id]) for job in jobs if job.id in attempts):
         say(f"waiting {RANKS_END_S:g} s, until the ranks on other machines have ended ...")
         time.sleep(RANKS_END_S)
 

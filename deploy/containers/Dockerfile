@@ -19,7 +19,8 @@ COPY . /src
 # With SOURCE_DATE_EPOCH, bytecode stays valid when a copy changes the times of files.
 RUN python /src/deploy/containers/requirements.py postgres s3 notices > /requirements.txt \
  && pip wheel --no-deps --no-build-isolation --wheel-dir /dist /src /src/deploy/server-package \
- && SOURCE_DATE_EPOCH=1 pip install --no-deps --no-warn-script-location --root /package /dist/*.whl
+ && SOURCE_DATE_EPOCH=1 pip install --no-deps --no-warn-script-location --root /package /dist/*.whl \
+ && install -D -m 644 /src/deploy/containers/up.sh /package/opt/keepstep/up.sh
 
 # All images share these layers, and add KeepStep last. So a change of its code costs only a few MB.
 FROM base AS libraries
@@ -38,7 +39,7 @@ RUN pip install -c /opt/keepstep/constraints.txt torch
 FROM torch AS worker
 COPY --from=package /package /
 USER 1000
-CMD ["keepstep", "up"]
+CMD ["sh", "/opt/keepstep/up.sh"]
 
 # NCCL silently falls back to TCP without the verbs libraries, and torch.compile needs a compiler.
 FROM torch AS gpu
@@ -49,4 +50,4 @@ ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility LD_LIBRARY_PATH=/usr/local/nvidia
 RUN python -c "import torch; assert torch.version.cuda or torch.version.hip, 'PyTorch is a CPU build. Unset PIP_EXTRA_INDEX_URL'"
 COPY --from=package /package /
 USER 1000
-CMD ["keepstep", "up"]
+CMD ["sh", "/opt/keepstep/up.sh"]

@@ -3,7 +3,7 @@ services:
   keepstep:
     image: keepstep-gpu:0.2.0
     build: {target: gpu}
-    command: [keepstep, up, --nodes, "1", --gpus-per-node, "${GPUS:?set GPUS to the number of GPUs}"]
+    command: [sh, /opt/keepstep/up.sh, --nodes, "1", --gpus-per-node, "${GPUS:?set GPUS to the number of GPUs}"]
     deploy:
       resources:
         reservations:

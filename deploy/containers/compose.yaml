@@ -17,7 +17,7 @@ services:
       interval: 10s
       timeout: 5s
     restart: unless-stopped
-    stop_grace_period: 30s
+    stop_grace_period: 25m # at most, for jobs to save their state
 
 volumes:
   state:

@@ -139,15 +139,9 @@ def taken_down(job: Job, attempt: Attempt | None, now: float) -> JobStep | None:
     return d.step()
 
 
-def has_no_ranks_left(job: Job, attempt: Attempt) -> bool:
+def has_no_ranks_left(attempt: Attempt) -> bool:
     """Return whether the attempt is over, and each of its nodes has reported the end of its ranks."""
-    if attempt.state is AttemptState.ENDED or attempt.outcome is Outcome.SUCCEEDED:
-        return True
-    if attempt.outcome is not Outcome.STOPPED:
-        return False
-    reporting = {rank.node_index for rank in attempt.ranks}
-    training = min(job.spec.resources.nodes, len(attempt.nodes))  # it may have spares, or have shrunk
-    return len(reporting) >= training and all(rank.ended_at is not None for rank in attempt.ranks)
+    return attempt.state is AttemptState.ENDED or attempt.outcome is Outcome.SUCCEEDED or attempt.intake.all_ranks_ended
 
 
 def _reachability(d: JobDecision, presence: Presence) -> str | None:
@@ -417,13 +411,10 @@ def _removing(d: JobDecision, view: GroupView, removed: bool, problem: str | Non
     job, attempt = d.job, d.attempt
     unsettled = attempt.outcome not in (Outcome.SUCCEEDED, Outcome.FAILED)
     out_of_reach = view.presence is Presence.ABSENT and view.absence is not None and view.absence.out_of_reach
-    if attempt.reason == Reason.TAKEN_DOWN and has_no_ranks_left(job, attempt):
-        out_of_reach = False
-    may_have_ranks = attempt.outcome is not Outcome.SUCCEEDED and not attempt.intake.all_ranks_ended
     cancelled_late = job.desired is Desired.CANCEL and unsettled and not job.state.final and job.state is not JobState.CANCELLING
     if cancelled_late:
         d.job_is(JobState.CANCELLING, Reason.CANCEL_REQUESTED, "cancel requested; removing its resources")
-    elif out_of_reach and may_have_ranks and not _is_over(d, view) and problem is None:
+    elif out_of_reach and not has_no_ranks_left(attempt) and not _is_over(d, view) and problem is None:
         # Everything reachable is removed. The rest ends on its own, and is removed again once it must have ended.
         _not_removed(d, "lost a node; if the node is only disconnected, its ranks end on their own within seconds")
         return

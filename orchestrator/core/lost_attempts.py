@@ -134,7 +134,7 @@ def record_loss_while_leaving(d: JobDecision, report: GroupReport | None) -> Non
     """Record an incident if a lost node cost steps while the attempt ended on purpose. Without a ``report``, the whole group was lost.
 
     It costs no budget, and has no recovery time, because the job was not to train on. The snapshots stay, in case the node returns."""
-    if report and report.unsaved and d.attempt.reason in (Reason.PREEMPTED, Reason.SUSPEND_REQUESTED):  # also without a lost node
+    if report and report.unsaved and d.attempt.reason in ON_PURPOSE:  # also without a lost node
         _update_site(d, waits_since=d.now)
     gone = report.nodes.gone & (report.nodes.lineup or frozenset()) if report and report.nodes else frozenset()
     if (report is not None and not gone) or not unsaved_steps(d.job, d.attempt):

@@ -6,7 +6,9 @@ import os
 import re
 import runpy
 import shutil
+import socket
 import subprocess
+import sys
 import tomllib
 from collections.abc import Iterator
 from importlib.metadata import requires
@@ -76,7 +78,7 @@ def test_the_build_gets_every_source() -> None:
     sent = {line[1:] for line in (FOLDER / "Dockerfile.dockerignore").read_text().splitlines() if line.startswith("!")}
     files = {"pyproject.toml", "constraints.txt", PROJECT["project"]["readme"], *PROJECT["project"]["license-files"]}
     server = runpy.run_path(str(ROOT / "deploy/server-package/hatch_build.py"))["CONTENTS"]
-    scripts = {"deploy/server-package", "deploy/containers/requirements.py"}
+    scripts = {"deploy/server-package", "deploy/containers/requirements.py", "deploy/containers/up.sh"}
     assert sent == {*wheel["packages"], *wheel["force-include"], *scripts, *server, *files}
 
 
@@ -110,6 +112,28 @@ def test_compose_with_gpus() -> None:
     assert "libibverbs" in instructions(service["build"]["target"])
     assert service["deploy"]["resources"]["reservations"]["devices"][0]["count"] == int(service["command"][-1]) == 8
     assert (int(service["shm_size"]), service["ulimits"]) == (420 << 30, {"memlock": -1})
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("options", "code"), [(["--port=0"], 0), (["--nodes=many"], 2)], ids=["SIGTERM", "the server ends"])
+def test_the_container_runs_down_before_it_ends(tmp_path: Path, options: list[str], code: int) -> None:
+    """The server waits for a database that never answers."""
+    with socket.create_server(("127.0.0.1", 0)) as database:
+        database.settimeout(120)
+        environment = os.environ | {
+            "PATH": f"{Path(sys.executable).parent}:{os.defpath}",
+            "KEEPSTEP_STATE_DIR": str(tmp_path),
+            "KEEPSTEP_RAY_ADDRESS": "127.0.0.1:1",
+            "KEEPSTEP_DATABASE_URL": f"postgresql://127.0.0.1:{database.getsockname()[1]}/silent",
+        }
+        container = subprocess.Popen(["sh", FOLDER / "up.sh", *options], env=environment, stdout=subprocess.PIPE, text=True)
+        if code == 0:
+            with database.accept()[0]:
+                container.terminate()
+                container.wait(120)
+        assert "nothing is running" in container.communicate(timeout=120)[0]
+        assert container.returncode == code
 
 
 def test_the_guide_names_this_version() -> None:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 import shutil
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -71,6 +73,17 @@ def test_a_node_has_time_to_drain_while_its_storage_is_mounted() -> None:
     assert {"KillMode=mixed", "TimeoutStopSec=630", "Restart=always"} <= set(text.splitlines())
     after = " ".join(re.findall(r"^After=(.*)", text, re.M)).split()
     assert {"network-online.target", "remote-fs.target", "mnt.mount"} <= set(after)
+
+
+@pytest.mark.slow
+def test_a_stop_runs_down_although_the_server_still_starts(tmp_path: Path) -> None:
+    starting = ["flock", "--no-fork", str(tmp_path / "server.lock"), "sh", "-c", "echo; read _"]
+    with subprocess.Popen(starting, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as server:
+        assert server.stdout is not None
+        server.stdout.readline()
+        threading.Thread(target=server.wait).start()  # as systemd does
+        stop = ["sh", "-c", units.STOP_SCRIPT, "sh", *PROGRAM, "down", f"--state-dir={tmp_path}"]
+        assert "nothing is running" in subprocess.check_output(stop, env=os.environ | {"MAINPID": str(server.pid)}, text=True)
 
 
 def test_the_environment_keeps_all_but_the_login() -> None:

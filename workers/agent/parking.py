@@ -50,15 +50,22 @@ class SnapshotParking:
         self._hole_bytes: Counter[int] = Counter()  # by user
         self._written_bytes = 0
 
-    def find_unsaved(self, saved: Collection[str]) -> list[KeptFolder]:
-        """Return this node's folders with snapshots, except those of the groups that have ``saved`` their state."""
+    def list_in_memory(self) -> list[KeptFolder]:
+        """Return the folders of all nodes that use this shared memory."""
         roots = of_other_users(self._shm) | ({self._shm: os.geteuid()} if is_own_folder(self._shm) else {})
         found = []
         for root, uid in roots.items():
             with suppress(OSError), _rights_of(uid):
-                unsaved = [folder for folder in _list_folders(root, uid) if folder.key not in saved]
-                found += [folder for folder in unsaved if Inheritance(folder.path, self._node_name).lineage]
+                found += [folder for folder in _list_folders(root, uid) if os.path.lexists(NodeFiles(folder.path).lineage())]
         return found
+
+    def find_unsaved(self, saved: Collection[str]) -> list[KeptFolder]:
+        """Return this node's folders with snapshots, except those of the groups that have ``saved`` their state."""
+        return [folder for folder in self.list_in_memory() if folder.key not in saved and self._is_of_this_node(folder)]
+
+    def _is_of_this_node(self, folder: KeptFolder) -> bool:
+        with _rights_of(folder.uid):
+            return Inheritance(folder.path, self._node_name).lineage is not None
 
     def park(self, folder: KeptFolder, check_time: Callable[[], None]) -> None:
         """Copy a folder to disk. ``check_time`` is called often, and may raise to give up. Raises OSError."""
@@ -93,7 +100,7 @@ class SnapshotParking:
                 check_time()
                 disk = shutil.disk_usage(path.parent)
                 if self._written_bytes + len(chunk) >= CHUNK_BYTES and disk.free < FREE_SHARE * disk.total:
-                    raise OSError("the disk of KEEPSTEP_NODE_CACHE is nearly full")
+                    raise OSError(f"the disk of {self._cache} is nearly full")
                 self._written_bytes += target.write(chunk)
             target.flush()
             os.fsync(target.fileno())
@@ -103,7 +110,7 @@ class SnapshotParking:
         return [folder for user in users for folder in _list_folders(user, int(user.name))]
 
     def put_back(self, folder: KeptFolder) -> None:
-        """Move a parked folder to shared memory, unless it is still there. Raises OSError, and then keeps it on disk."""
+        """Copy a parked folder to shared memory, unless it is still there. Raises OSError."""
         make_private(self._shm)
         root = self._shm
         if folder.uid != os.geteuid():
@@ -115,7 +122,6 @@ class SnapshotParking:
                 (root / folder.path.name).rmdir()
         if not os.path.lexists(root / folder.path.name):
             _copy_to_memory(folder, root / f"{INCOMPLETE}-{self._node_name}")
-        shutil.rmtree(folder.path)
 
 
 def _rights_of(uid: int) -> AbstractContextManager[None]:

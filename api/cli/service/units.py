@@ -9,6 +9,8 @@ from collections.abc import Mapping, Sequence
 SERVER, NODE = "keepstep-server", "keepstep-node"
 SAVE_S = 1500  # systemd forces a reboot after 1800 s
 STOP_MARGIN_S = 30
+# Its arguments are `keepstep down`, which refuses while the server starts.
+STOP_SCRIPT = 'test -z "$MAINPID" || until "$@"; do kill "$MAINPID" || exec "$@"; done'
 # These describe one login, and are wrong once it has ended.
 _OF_SESSION = re.compile(
     r"(SSH|SUDO|DBUS|XDG_SESSION|SYSTEMD)_.*|XDG_RUNTIME_DIR|DISPLAY|TERM|COLUMNS|LINES|PWD|OLDPWD|SHLVL|_"
@@ -84,7 +86,7 @@ def environment_path(name: str) -> str:
 
 def render_server(program: Sequence[str], options: Sequence[str], mounts: Sequence[str]) -> str:
     """Return the unit for `keepstep up`. ``program``: the command that runs `keepstep`. ``mounts``: units that must outlast it."""
-    stop = _quote_command(["/bin/sh", "-c", 'test -z "$MAINPID" || exec "$@"', "sh", *program, "down"])
+    stop = _quote_command(["/bin/sh", "-c", STOP_SCRIPT, "sh", *program, "down"])
     lifecycle = _SERVER_LIFECYCLE.format(stop=stop, seconds=SAVE_S)
     return _render(SERVER, "KeepStep server", [*program, "up", *options], lifecycle, mounts)
 

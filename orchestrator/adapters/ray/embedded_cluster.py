@@ -16,7 +16,7 @@ import secrets
 import subprocess
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -54,10 +54,12 @@ from orchestrator.adapters.ray.cluster_record import (
     temporary_files,
 )
 from orchestrator.adapters.ray.cluster_starter import STARTER, StartFailed, begin_nodes, launch
+from orchestrator.adapters.ray.node_drain import name_jobs, putting_back
 from orchestrator.adapters.ray.session import START_S
 from orchestrator.busy import busy
 from orchestrator.errors import Unavailable
 from orchestrator.remembered import save_network
+from workers.agent.parking import SnapshotParking
 from workers.system import memory_limits, ray_tls
 from workers.system.private_files import is_own_folder, make_private, remove_own
 from workers.system.processes import remove_home, sweep
@@ -74,12 +76,14 @@ __all__ = [
     "shared_memory",
     "start",
     "stop",
+    "stop_and_park",
     "temporary_files",
 ]
 
 _log = logging.getLogger(__name__)
 TRIES = 3  # on a busy machine; within START_S seconds
 CERTIFICATE = "cluster.pem"  # not in /tmp, which gets cleaned: Ray reads it for each new connection
+PARKED = "unsaved"  # in the state folder
 RESTART_INTERVAL_S = 10.0  # at least, between restarts of lost nodes
 
 
@@ -130,7 +134,8 @@ def _start(state_dir: Path, wanted: Cluster, deadline: float) -> Cluster:
             make_private(folder)
         pem = ray_tls.issue_pem(cluster.token, {*ray_tls.own_hosts(), cluster.host} if cluster.host else ray_tls.LOOPBACK_HOSTS)
         cluster = replace(cluster, certificate=str(ray_tls.write_pem(state_dir / CERTIFICATE, pem)))
-        cluster = replace(cluster, address=launch(state_dir, cluster, range(1, cluster.nodes + 1), deadline - time.monotonic()))
+        with putting_back(open_parking(state_dir, cluster.id), _log.warning):
+            cluster = replace(cluster, address=launch(state_dir, cluster, range(1, cluster.nodes + 1), deadline - time.monotonic()))
     except BaseException:
         stop(state_dir, keep_snapshots=True)
         raise
@@ -249,6 +254,31 @@ def stop(state_dir: Path, keep_snapshots: bool = False) -> bool:
             (state_dir / RECORD).replace(state_dir / LAST_CLUSTER)
     (state_dir / RECORD).unlink(missing_ok=True)
     return True
+
+
+def stop_and_park(state_dir: Path, job_ids: Collection[str] | None, say: Callable[[str], None]) -> None:
+    """Like ``stop``, but the snapshots of these jobs wait in the state folder for the next cluster. None: those of all jobs."""
+    stop(state_dir, keep_snapshots=True)
+    if (cluster := load_cluster(state_dir)) is None:
+        return
+    parking, is_complete = open_parking(state_dir, cluster.id), True
+    for folder in parking.list_in_memory():
+        job = name_jobs([folder.key])
+        if job_ids is not None and job not in job_ids:
+            continue
+        say(f"copying snapshots of {job} to the state folder, because storage may lack them")
+        try:
+            parking.park(folder, lambda: None)
+        except OSError as error:
+            is_complete = False
+            say(f"warning: the snapshots of {job} stay in shared memory: {error}. If this machine reboots now, the job may repeat steps")
+    if is_complete:
+        stop(state_dir)
+
+
+def open_parking(state_dir: Path, cluster_id: str) -> SnapshotParking:
+    """Return one parking for all local nodes."""
+    return SnapshotParking("local", shared_memory(cluster_id), state_dir / PARKED)
 
 
 def _can_pass_on(cluster: Cluster) -> bool:

@@ -13,14 +13,14 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from orchestrator.adapters.ray import capacity, node_processes, tls
 from orchestrator.adapters.ray.existing import check_reachable
-from orchestrator.adapters.ray.node_drain import NodeDrain, park_snapshots, put_back_snapshots, read_limit
+from orchestrator.adapters.ray.node_drain import NodeDrain, park_snapshots, putting_back, read_limit
 from orchestrator.adapters.ray.session import ray_environment
 from orchestrator.adapters.ray.session_folder import SessionFolder
 from orchestrator.errors import Unavailable
@@ -85,12 +85,11 @@ def run(
     for name, value in (ray_environment(None) | {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "5"}).items():
         os.environ.setdefault(name, value)  # before Ray is imported
     parking = SnapshotParking(machine.name or capacity.machine_name(), SHM, chosen_root())
-    if machine.cpus != 0:
-        put_back_snapshots(parking, say)
     ended = []
     with _folder(machine.temp_dir) as temp_dir:
         tls.prepare_process(head, machine.address, temp_dir.with_name("worker.pem" if head else "head.pem"))
-        node = _start(machine, str(temp_dir), head, port)
+        with nullcontext() if machine.cpus == 0 else putting_back(parking, say):
+            node = _start(machine, str(temp_dir), head, port)
         try:
             folder = SessionFolder(temp_dir.parent, Path(node.get_session_dir_path()))
             ready(node.gcs_address, _read_offer(machine, node))

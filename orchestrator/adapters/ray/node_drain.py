@@ -9,9 +9,11 @@ from __future__ import annotations
 import math
 import os
 import re
+import shutil
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from keepstep.client.errors import SettingsError
@@ -75,12 +77,19 @@ def park_snapshots(parking: SnapshotParking, saved: set[str], may_go_on: Callabl
             say(f"warning: the snapshots of {job} were not copied: {error}. If this machine reboots now, the job may repeat steps")
 
 
-def put_back_snapshots(parking: SnapshotParking, say: Callable[[str], None]) -> None:
+@contextmanager
+def putting_back(parking: SnapshotParking, say: Callable[[str], None]) -> Iterator[None]:
+    """Bring parked snapshots back for a start. If that fails, they also stay on disk, because nothing would park them again."""
+    returned = []
     for folder in parking.list_parked():
         try:
             parking.put_back(folder)
+            returned.append(folder)
         except OSError as error:
             say(f"warning: {name_jobs([folder.key])} may repeat steps, because {folder.path} cannot be moved to shared memory: {error}")
+    yield
+    for folder in returned:
+        shutil.rmtree(folder.path, ignore_errors=True)
 
 
 class NodeDrain:

@@ -75,14 +75,18 @@ def _suits(node: Node, need: Need) -> bool:
 def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Job], world: World) -> dict[str, Placement | Waiting]:
     """Return the scheduler's ``answers``, where each reason to wait begins with the closed nodes that suit the job."""
     closed = [n for n in world.nodes or () if n.state is NodeState.READY and (n.wish is not Wish.SCHEDULABLE or n.id in world.in_check)]
+    head_stops = any(node.head and node.shuts_down for node in closed)
 
     @cache  # many jobs have the same needs
     def preface(need: Need) -> str:
-        fitting = [n for n in closed if _suits(n, need)]
+        if head_stops:
+            return "the cluster's head is shutting down; "
+        stopping = _listed([n for n in closed if n.shuts_down and _suits(n, need)], "shutting down")
+        fitting = [n for n in closed if not n.shuts_down and _suits(n, need)]
         unshared = _listed([n for n in fitting if n.id in world.without_storage], NOT_SHARED)
         fitting = [n for n in fitting if n.id not in world.without_storage]
         cordoned = _listed([n for n in fitting if n.wish is not Wish.SCHEDULABLE], "cordoned, see `keepstep node list`")
-        return unshared + cordoned + _listed([n for n in fitting if n.wish is Wish.SCHEDULABLE], "in a health check")
+        return stopping + unshared + cordoned + _listed([n for n in fitting if n.wish is Wish.SCHEDULABLE], "in a health check")
 
     @cache
     def name_barred(project: str) -> str:

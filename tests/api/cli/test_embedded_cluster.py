@@ -23,6 +23,7 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.ray import cluster_processes, embedded_cluster
 from orchestrator.bootstrap import running
 from orchestrator.core.actions import JobStep
+from orchestrator.core.claims import SnapshotSite, Turn
 from orchestrator.core.model import Job
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import Unavailable
@@ -31,6 +32,7 @@ from orchestrator.settings import Settings, embedded_name, load
 from tests.orchestrator.make import attempt
 from tests.orchestrator.store.values import new_job, submitted
 from tests.users import AS_NOBODY, needs_root
+from workers.agent.inheritance import Inheritance
 from workers.system.processes import CLUSTER_MARK
 
 
@@ -88,7 +90,7 @@ def left_running(settings: Settings, cluster: str) -> SqlStore:
     store.add_job(job, submitted(job), None, "")
     lease = leases.take(leases.lease(), "a server", cluster)
     assert lease is not None
-    runs = replace(job, state=JobState.RUNNING, attempt=1)
+    runs = replace(job, state=JobState.RUNNING, attempt=1, turn=Turn(site=SnapshotSite(1, 0, ("local-1",))))
     store.save_step(JobStep(runs, attempt(job_id=job.id)), lease.fence)
     leases.release(lease.fence)
     return store
@@ -109,6 +111,31 @@ def test_down_marks_jobs_as_taken_down_and_allows_a_new_cluster(head: list[subpr
     with pytest.raises(Unavailable, match="cannot connect to"), running(elsewhere, Role.UP):
         pass
     store.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("case", "parked", "in_memory"), [("lost", 1, 0), ("no database", 2, 0), ("no disk", 0, 2), ("force", 0, 0)])
+def test_down_keeps_unsaved_snapshots(head: list[subprocess.Popen[bytes]], tmp_path: Path, case: str, parked: int, in_memory: int) -> None:
+    settings, cluster_id = load(tmp_path), embedded_cluster.start(tmp_path).id
+    left_running(settings, embedded_name(settings)).close()
+    for job_id in (new_job().id, "job-savedalready"):
+        folder = embedded_cluster.shared_memory(cluster_id) / f"{job_id}.1.0@owner"
+        folder.mkdir(parents=True)
+        Inheritance(folder, "local-1").begin(1, 0, 0)
+    if case == "no database":
+        settings = load(tmp_path, database_url="postgresql://127.0.0.1:1/gone")
+    else:
+        head[0].kill()
+        head[0].wait()
+    if case == "no disk":
+        (tmp_path / embedded_cluster.PARKED).touch()
+    try:
+        maintenance.end_cluster(settings, save=case != "force")
+        parking = embedded_cluster.open_parking(tmp_path, cluster_id)
+        assert (len(parking.list_parked()), len(parking.list_in_memory())) == (parked, in_memory)
+        assert all(process.poll() is not None for process in head)
+    finally:
+        embedded_cluster.stop(tmp_path)
 
 
 def test_down_says_nothing_of_jobs_that_run_in_another_cluster(head: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:

@@ -255,18 +255,10 @@ def test_a_job_that_is_not_running_is_not_taken_down(before: Job, last: Attempt 
     assert taken_down(before, last, NOW) is None
 
 
-@pytest.mark.parametrize(
-    ("outcome", "ends", "reason"),
-    [
-        (Outcome.STOPPED, (NOW, NOW), "Resumed"),
-        (Outcome.STOPPED, (NOW, None), "NotRemoved"),
-        (Outcome.STOPPED, (NOW,), "NotRemoved"),
-        (Outcome.LOST, (NOW, NOW), "NotRemoved"),  # its coordinator may have started new ranks since
-    ],
-)
-def test_after_down_a_job_waits_only_if_old_ranks_may_run(outcome: Outcome, ends: tuple[float | None, ...], reason: str) -> None:
-    ranks = tuple(RankReport(n, n, f"n{n}", 0, 0, 1, RankState.RUNNING, ended_at=at) for n, at in enumerate(ends))
-    last = attempt(A.REMOVING, nodes=(NodePlace(0, "n0"), NodePlace(1, "n1")), ranks=ranks, outcome=outcome, reason="TakenDown")
+@pytest.mark.parametrize(("all_ranks_ended", "reason"), [(True, "Resumed"), (False, "NotRemoved")])
+def test_after_down_a_job_waits_only_if_old_ranks_may_run(all_ranks_ended: bool, reason: str) -> None:
+    last = attempt(A.REMOVING, outcome=Outcome.STOPPED, reason="TakenDown")
+    last = replace(last, intake=replace(last.intake, all_ranks_ended=all_ranks_ended))
     before = replace(running(), state=S.RECOVERING, spec=spec(resources={"nodes": 2}))
     new_ray = replace(ABSENT, absence=Absence(Missing.RAY))
     assert decide_job(before, last, new_ray, True, NOW, ROOTS).job.reason == reason

@@ -6,10 +6,12 @@ from dataclasses import replace
 
 import pytest
 
+from keepstep.reasons import Reason
 from orchestrator.core.model import NodeState, Wish, World
-from orchestrator.core.nodes.waiting import apply_cordons
+from orchestrator.core.nodes.waiting import apply_cordons, name_closed_nodes
 from orchestrator.core.notices import about_nodes
-from tests.orchestrator.make import NOW, node
+from orchestrator.core.scheduling.answers import Waiting
+from tests.orchestrator.make import NOW, job, node
 from tests.orchestrator.nodes.fleet import Fleet
 
 
@@ -35,3 +37,11 @@ def test_restarts_are_not_losses_whatever_the_server_sees_of_them(seen: tuple[No
 def test_only_the_head_drains_other_nodes(stops: str, draining: list[str]) -> None:
     nodes = tuple(replace(node(one), name="machine", head=one == "head", shuts_down=one == stops) for one in ("head", "a", "b"))
     assert [one.id for one in apply_cordons(World((), {}, {}, nodes), {}, NOW).nodes if one.wish is Wish.DRAINING] == draining
+
+
+@pytest.mark.parametrize(("stops", "who"), [("a", "node a"), ("head", "the cluster's head")])
+def test_a_waiting_job_names_the_shutdown(stops: str, who: str) -> None:
+    nodes = tuple(replace(node(one), name=one, head=one == "head", shuts_down=one == stops) for one in ("head", "a", "b"))
+    world, waiting = apply_cordons(World((), {}, {}, nodes), {}, NOW), job()
+    answers = name_closed_nodes({waiting.id: Waiting(Reason.WAITING_FOR_NODES, "no room")}, [waiting], world)
+    assert answers[waiting.id] == Waiting(Reason.WAITING_FOR_NODES, f"{who} is shutting down; no room")

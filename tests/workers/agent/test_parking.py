@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from orchestrator.adapters.ray.node_drain import putting_back
 from tests.users import needs_root
 from workers.agent.inheritance import Inheritance
 from workers.agent.parking import SnapshotParking
@@ -44,7 +45,11 @@ def test_snapshots_return_without_links_and_pipes(shm: Path, tmp_path: Path, uid
     assert parking.find_unsaved({KEY}) == SnapshotParking("n1", shm, tmp_path).find_unsaved(()) == []
     parking.park(*parking.find_unsaved(()), lambda: None)
     shutil.rmtree(folder.parent)
-    parking.put_back(*parking.list_parked())
+    with pytest.raises(ConnectionError), putting_back(parking, pytest.fail):
+        raise ConnectionError("the node does not start")
+    shutil.rmtree(folder.parent)  # a second reboot
+    with putting_back(parking, pytest.fail):
+        assert folder.exists()
     assert {path.name: path.stat().st_uid for path in folder.rglob("*")} == dict.fromkeys(("copies-7", "state", "lineage.json"), uid)
     assert ((folder / "copies-7" / "state").read_text(), parking.list_parked()) == ("weights", [])
 
