@@ -10,7 +10,7 @@ import tensorflow as tf
 import tf_keras as keras
 
 from keepstep.data import Batches
-from keepstep.rank.listening import keep_local
+from keepstep.rank.listening import listen_only_at
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "char_lm" / "with_tensorflow"))
 from model import Transformer
@@ -20,7 +20,7 @@ EPOCH_STEPS = 100
 
 args = parse_arguments()
 strategy = tf.distribute.MultiWorkerMirroredStrategy()
-keep_local(strategy.cluster_resolver.cluster_spec().task_address("worker", strategy.cluster_resolver.task_id))
+listen_only_at(strategy.cluster_resolver.cluster_spec().task_address("worker", strategy.cluster_resolver.task_id))
 keras.utils.set_random_seed(args.seed)
 tf.config.experimental.enable_op_determinism()
 alphabet, tokens = read_text(args.text)

@@ -17,7 +17,7 @@ from tensorflow.python.eager import context
 
 from keepstep.frameworks.registry import KERAS_3_FIT
 from keepstep.patches.tensorflow import FIT_ON_WORKERS, WORKERS
-from keepstep.rank.listening import keep_local
+from keepstep.rank.listening import listen_only_at
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition
 
@@ -43,7 +43,7 @@ def join_workers(place: RankPosition) -> Any:
     )
     strategy = tf.distribute.MultiWorkerMirroredStrategy(communication_options=options)
     peers = strategy.cluster_resolver.cluster_spec().job_tasks("worker")
-    keep_local(peers[place.rank])
+    listen_only_at(peers[place.rank])
     for peer in peers:
         wait_for_peer(peer)
     if len(peers) > 1:

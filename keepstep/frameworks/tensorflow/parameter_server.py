@@ -19,7 +19,7 @@ from keepstep.frameworks.registry import tf_config
 from keepstep.frameworks.tensorflow.adapter import TensorFlow
 from keepstep.frameworks.tensorflow.multi_worker import refuse_keras_3_fit, wait_for_peer
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.rank.listening import keep_local
+from keepstep.rank.listening import listen_only_at
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.writer import RankPosition
 
@@ -49,7 +49,7 @@ class ParameterServer(TensorFlow):
         for peer in (*cluster.job_tasks("worker"), *cluster.job_tasks("ps")):
             wait_for_peer(peer)
         strategy = tf.distribute.ParameterServerStrategy(resolver)
-        keep_local(cluster.task_address("chief", 0))
+        listen_only_at(cluster.task_address("chief", 0))
         refuse_keras_3_fit(strategy)
         return cls(strategy, servers)
 
@@ -82,7 +82,7 @@ def gpu_share(gpus: int, place: RankPosition) -> list[int]:
 def _start_server(role: str, index: int, config: Any = None) -> Any:
     cluster = tf.distribute.cluster_resolver.TFConfigClusterResolver().cluster_spec()
     server = tf.distribute.Server(cluster, job_name=role, task_index=index, protocol="grpc", config=config)
-    keep_local(cluster.task_address(role, index))
+    listen_only_at(cluster.task_address(role, index))
     return server
 
 
