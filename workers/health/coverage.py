@@ -18,6 +18,8 @@ def list_unavailable_checks(reading: Reading, has_torch: bool) -> tuple[str, ...
         unreadable = f"cannot read /dev/kmsg ({log['error']})"
         if log["gpus_known"]:
             found["XIDs"] = f"{unreadable}, and NVML sends no events ({log['events_error']})"
+        elif "events_error" in log:
+            found["XIDs while the server is down, or the idle node has a fault"] = f"{unreadable}, and NVML keeps no history"
         if "events_error" in log:
             found["NVSwitch faults, and the details of XIDs"] = unreadable
         found["disk errors and kernel stalls"] = unreadable

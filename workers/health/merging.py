@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from workers.contract.health import CheckResult, CheckStatus, GpuUsage, HealthAction, HealthReport, Usage
 from workers.health.memory import dump, load
+from workers.health.tracking import renumber_gpus
 
 _WORST_FIRST = (CheckStatus.FAILED, CheckStatus.UNKNOWN, CheckStatus.PASSED, CheckStatus.SKIPPED)
 
@@ -30,7 +31,7 @@ def merge_reports(reports: Mapping[str, HealthReport]) -> HealthReport:
 def add_conditions(memory: str, others: Iterable[str]) -> str:
     """Return ``memory`` with the conditions of the ``others`` that are of the same boot."""
     own = load(memory)
-    states = (load(other).real for other in others)
+    states = (renumber_gpus(load(other).real, own.real.slots) for other in others)
     onsets = {key: onset for state in states if state.boot_id == own.real.boot_id for key, onset in state.onsets.items()}
     return dump(replace(own, real=replace(own.real, onsets=onsets | own.real.onsets)))
 
@@ -38,7 +39,7 @@ def add_conditions(memory: str, others: Iterable[str]) -> str:
 def forget_inventory(memory: str) -> str:
     """Return ``memory`` for a worker with other devices, which must not miss those of its sibling."""
     own = load(memory)
-    return dump(replace(own, real=replace(own.real, slots=(), inventory={})))
+    return dump(replace(own, real=replace(renumber_gpus(own.real, ()), inventory={})))
 
 
 def merge_checks(checks: Iterable[Sequence[CheckResult]]) -> tuple[CheckResult, ...]:

@@ -65,15 +65,18 @@ def gpu_slots(known: Sequence[str], reading: Reading) -> tuple[str, ...]:
     return tuple(found if set(found) - {"", *known} or len(found) > len(known) else known)
 
 
+def name_gpu(pci: str, slots: Sequence[str]) -> str:
+    return f"GPU {slots.index(pci)}" if pci in slots else f"GPU at {pci}"
+
+
 def logged(line: str, slots: Sequence[str]) -> Signal:
     """Return the signal of a line of the kernel log."""
     xid = _XID.match(line)
     if xid is None:
         return Signal("kernel", "", {"line": line})
     pci = xid[1].lower()
-    subject = f"GPU {slots.index(pci)}" if pci in slots else f"GPU at {pci}"
     may_be_ours = pci in slots or not slots or "" in slots
-    return Signal("xid", subject, {"code": int(xid[2]), "line": line, "known_gpu": may_be_ours})
+    return Signal("xid", name_gpu(pci, slots), {"code": int(xid[2]), "line": line, "known_gpu": may_be_ours})
 
 
 def with_rates(signal: Signal, before: Signal, seconds: float) -> Signal:

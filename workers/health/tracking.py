@@ -102,13 +102,39 @@ def _rebooted(state: State, boot_id: str, rules: Rules) -> State:
 
 def _derive(state: State, poll: Poll) -> tuple[State, list[Signal]]:
     """Return the polled signals, with the values that depend on earlier polls."""
-    slots, previous, rated = signals.gpu_slots(state.slots, poll.reading), dict(state.previous), []
-    for signal in signals.polled(poll.reading, slots):
+    state = renumber_gpus(state, signals.gpu_slots(state.slots, poll.reading))
+    previous, rated = dict(state.previous), []
+    for signal in signals.polled(poll.reading, state.slots):
         before, uptime_s = previous.get((signal.name, signal.subject), (None, 0.0))
         rated.append(signal if before is None else signals.with_rates(signal, before, poll.uptime_s - uptime_s))
         previous[signal.name, signal.subject] = (signal, poll.uptime_s)
     compared, inventory = signals.with_shortfalls(rated, state.inventory)
-    return replace(state, slots=slots, inventory=inventory, previous=previous), compared
+    return replace(state, inventory=inventory, previous=previous), compared
+
+
+def renumber_gpus(state: State, slots: tuple[str, ...]) -> State:
+    """Return the state for other ``slots``, such as a new pod's. What we know about a GPU follows its PCI address."""
+    if slots == state.slots:
+        return state
+    names = {signals.name_gpu(pci, state.slots): signals.name_gpu(pci, slots) for pci in (*state.slots, *slots) if pci}
+
+    def move(key: Key) -> Key:
+        return key[0], names.get(key[1], key[1])
+
+    keys = {
+        signals.inventory_key(shortfall, old): signals.inventory_key(shortfall, new)
+        for shortfall in signals.SHORTFALLS.values()
+        for old, new in names.items()
+    }
+    return replace(
+        state,
+        slots=slots,
+        inventory={keys.get(key, key): most for key, most in state.inventory.items()},
+        onsets={move(key): replace(one, message=one.message.replace(key[1], move(key)[1])) for key, one in state.onsets.items()},
+        events={move(key): times for key, times in state.events.items()},
+        streaks={move(key): polls for key, polls in state.streaks.items()},
+        previous={move(key): before for key, before in state.previous.items()},
+    )
 
 
 def _step(rule: Rule, found: Onset | None, streak: int, signal: Signal | None, poll: Poll) -> tuple[Onset | None, int]:

@@ -9,7 +9,7 @@ from tests.orchestrator.nodes.fleet import FAILED, PASSED, UNKNOWN
 from workers.contract.health import GpuUsage, HealthReport, Usage
 from workers.health.files import load_config
 from workers.health.memory import Memory, dump, load
-from workers.health.merging import merge_checks, merge_usage
+from workers.health.merging import add_conditions, merge_checks, merge_usage
 from workers.health.monitor import conditions_in
 from workers.health.tracking import Onset, State
 
@@ -46,3 +46,8 @@ def test_the_worst_check_counts() -> None:
 def test_each_gpu_is_shown_once_with_its_job() -> None:
     samples = [Usage(gpus=(GpuUsage(0, uuid=uuid, job_id=job),)) for uuid, job in (("x", "job-a"), ("y", None), ("x", None))]
     assert merge_usage(samples).gpus == (GpuUsage(0, uuid="x", job_id="job-a"), GpuUsage(1, uuid="y"))
+
+
+def test_the_first_gpus_of_two_pods_are_not_the_same() -> None:
+    own, other = (dump(Memory(State(slots=(pci,), onsets={(FAULT, "GPU 0"): Onset(1, "", "broken", "")}))) for pci in "ab")
+    assert set(load(add_conditions(own, [other])).real.onsets) == {(FAULT, "GPU 0"), (FAULT, "GPU at b")}

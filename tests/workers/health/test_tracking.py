@@ -247,3 +247,21 @@ def test_an_xid_from_nvml_does_not_count_again_when_the_log_becomes_readable() -
     node.now += tracking.BURST_S
     assert node.poll() == {"XidApplication": "record"}
     assert "XidRepeated" in node.log(xid(13))
+
+
+def pod(*addresses: str, **values: Any) -> dict[str, Any]:
+    return {"gpu": {str(index): {"pci": pci, **values} for index, pci in enumerate(addresses)}}
+
+
+def test_a_fault_stays_with_its_gpu_when_a_new_pod_gets_others(node: Node) -> None:
+    node.log(xid(54))
+    for addresses, name in (((PCI[1], "0000:5b:00"), "GPU 0"), (("0000:5b:00", "0000:7b:00"), f"GPU at {PCI[1]}"), (PCI, "GPU 1")):
+        node.restart_monitor()
+        assert node.poll(pod(*addresses)) == {"XidNeedsService": "drain"}
+        assert [(one.subject, one.message) for one in node.conditions] == [(name, f"{name} needs a technician (XID 54)")]
+
+
+def test_a_gpu_is_compared_only_with_itself(node: Node) -> None:
+    node.poll(pod(PCI[0], nvlinks=12))
+    assert node.poll(pod(PCI[1], nvlinks=0), times=10) == {}
+    assert node.poll(pod(PCI[0], nvlinks=0), times=10) == {"NvlinkDown": "drain"}

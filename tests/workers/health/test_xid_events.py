@@ -45,6 +45,7 @@ def test_events_meet_the_rules_for_xids_and_their_reader_recovers(tmp_path: Path
     program = """
 conditions, unavailable = poll()
 assert not conditions and "XIDs" not in unavailable and "/dev/kmsg" in unavailable["disk errors and kernel stalls"], unavailable
+assert "no history" in unavailable["XIDs while the server is down, or the idle node has a fault"]
 first = {("XidApplication", "GPU 0", "record")}
 assert poll("0 13  0 13  0 0")[0] == first  # the wait fails after two events
 assert poll("0 1")[0] == first  # the reader dies
