@@ -16,6 +16,7 @@ from orchestrator.core.scheduling.pool import Pool
 from orchestrator.core.states import AttemptState, Desired, JobState
 
 REJOIN_S = 60.0  # for a job's nodes, after the loss or after the last node that came back
+CHECKS_S = 300.0  # instead, while some are back but in a check; after a restart, all nodes of a cluster queue for theirs
 NAMED = 4  # nodes in a message
 CANNOT_START = (Reason.CANNOT_START, Reason.START_TIMEOUT, Reason.PROCESSES_STUCK)
 
@@ -39,7 +40,7 @@ class Returning:
         for job in (job for job in queue if job.id in self._kept):
             site = self._kept[job.id]
             away = [name for name, count in Counter(site.nodes).items() if len(set(self._ready[name]) - self._world.in_check) < count]
-            limit_s = self._choose_wait(job, site)
+            limit_s = CHECKS_S if self._is_in_check(site) else self._choose_wait(job, site)
             if away and self._is_awaited(site, limit_s):
                 text = f"waiting up to {limit_s:.0f} s for these nodes, because they have its newest snapshots: {_list_names(away)}"
                 answers[job.id] = Waiting(Reason.WAITING_FOR_NODES, text)
@@ -53,7 +54,7 @@ class Returning:
                 continue
             view = self._world.groups.get((job.id, job.attempt))
             is_missing = attempt.state is AttemptState.ACTIVE and view is not None and view.presence is Presence.ABSENT
-            if job.state is JobState.PENDING and self._is_awaited(site):
+            if job.state is JobState.PENDING and self._is_awaited(site, CHECKS_S if self._is_in_check(site) else REJOIN_S):
                 pool.claim(need_per_node(job.spec.resources), self._find_ids(site.nodes))
             elif is_missing or attempt.state is AttemptState.REMOVING:
                 pool.claim(need_per_node(job.spec.resources), self._find_ids(site.nodes) - {place.node_id for place in attempt.nodes})
@@ -89,7 +90,10 @@ class Returning:
         repeat_s = job.pace.seconds_for(max(1, (job.best_step or 0) - (job.stored_step or 0)))
         return REJOIN_S if repeat_s is None else min(REJOIN_S, repeat_s)
 
-    def _is_awaited(self, site: SnapshotSite, limit_s: float = REJOIN_S) -> bool:
+    def _is_in_check(self, site: SnapshotSite) -> bool:
+        return any(node_id in self._world.in_check for name in site.nodes for node_id in self._ready[name])
+
+    def _is_awaited(self, site: SnapshotSite, limit_s: float) -> bool:
         if site.waits_since is None:
             return False
         return self._ready_count > site.ready_nodes or abs(self._now - site.waits_since) < limit_s  # another server's clock may be ahead

@@ -106,3 +106,10 @@ def test_a_job_that_ends_while_it_waits_says_what_is_lost(state: JobState | None
     text = message((given,), "abcd")
     assert text.endswith("its newest checkpoint has step 30, so a retry repeats 10 steps")
     assert ("all steps after step 30 were only in the nodes' memory" in text) == (site is KEPT)
+
+
+@pytest.mark.parametrize(("waited_s", "ending"), [(2 * REJOIN_S, "its newest snapshots: d, c"), (KEEP_S - 1, "on a, b")])
+def test_nodes_that_are_back_get_more_time_for_their_checks(waited_s: float, ending: str) -> None:
+    jobs = (owner(replace(KEPT, waits_since=NOW - waited_s)),)
+    world = World(jobs, {ID: LOST}, {}, rejoined("abcd"), in_check=frozenset({"new-c", "new-d"}))
+    assert plan(world, NOW, ROOTS).steps[-1].job.message.endswith(ending)
