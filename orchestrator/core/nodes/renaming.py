@@ -1,6 +1,6 @@
-"""Finds the records that a machine had before it got its host's name. PURE.
+"""Finds the records that a machine had under another name. PURE.
 
-Release 0.2 named a node by its address. The built-in cluster calls its node local-1 until other machines can join.
+Release 0.2 named a node by its address. The built-in cluster calls its node local-1 unless other machines can join.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from orchestrator.core.model import Node, NodeState
+from orchestrator.core.nodes.names import HEAD
 from orchestrator.core.nodes.records import NodeRecord
 
 BUILT_IN = "local-1"
@@ -24,11 +25,21 @@ def find_former(records: Mapping[str, NodeRecord], nodes: Sequence[Node]) -> dic
     for node in living:
         if node.is_server or node.name in records:
             continue
-        for name in (node.address, BUILT_IN) if node.address in heads else (node.address,):
+        as_built_in = _find_beside_head(records) if node.name == BUILT_IN else [BUILT_IN] if node.address in heads else []
+        for name in (node.address, *as_built_in):
             if name in records and name not in taken:
                 former.setdefault(node.name, []).append(records[name])
                 taken.add(name)
     return {name: tuple(sorted(found, key=lambda record: record.cordon is None)) for name, found in former.items()}
+
+
+def _find_beside_head(records: Mapping[str, NodeRecord]) -> list[str]:
+    """Return the name of the node that last ran on the head's machine, if the cluster was open then."""
+    head = records.get(HEAD)
+    if head is None or head.seen.address == LOOPBACK:
+        return []
+    beside = [record for record in records.values() if not record.seen.is_server and record.seen.address == head.seen.address]
+    return [max(beside, key=lambda record: (record.reachable, record.seen_since)).name] if beside else []
 
 
 def inherit(name: str, former: Sequence[NodeRecord]) -> NodeRecord:

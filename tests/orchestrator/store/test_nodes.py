@@ -186,3 +186,16 @@ def test_all_workers_of_a_machine_are_stored_and_listed(engine: Engine) -> None:
     assert site.service.cordon("a", "new fan").record.seen.id == "a"
     assert [(view.record.seen.cpus, view.advice.status) for view in site.service.nodes()] == [(2, "cordoned"), (6, "cordoned")]
     assert [worker.id for worker in SqlNodes(engine).records()["gpu-1"].workers] == ["a", "b"]
+
+
+def test_the_first_machine_keeps_its_record_when_the_cluster_closes_and_opens(engine: Engine) -> None:
+    site = Site(engine)
+    opened = (node("head", cpus=0, head=True), node("gpu-1"), replace(node("gpu-2"), address="10.0.0.2"))
+    closed = tuple(replace(one, id=f"new-{one.id}", address="127.0.0.1") for one in (opened[0], node("local-1")))
+    site.listed = opened
+    site.look()
+    site.service.cordon("gpu-1", "new fan")
+    for listed in (closed, opened):
+        site.listed = listed
+        assert site.look().nodes[1].wish == "cordoned"
+        assert {record.name for record in site.service.stored_records()} == {listed[1].name, "gpu-2"}
