@@ -51,7 +51,8 @@ class RayNodes:
             elif now - self._lost_at.setdefault(raw["NodeID"], now) > SHOW_LOST_S or name_of_raylet(raw) in names:
                 continue  # lost for too long, or back under the same name
             node = _node(raw, free.get(raw["NodeID"], {}))
-            node = replace(node, shuts_down=node.id in stopping, stopped_ids=tuple(stopped.get(node.name, ())))
+            if node.id in stopping or node.name in stopped:
+                node = replace(node, shuts_down=node.id in stopping, stopped_ids=tuple(stopped.get(node.name, ())))
             is_old = node.head and raw["Alive"] and not self._here and self._head_version.is_old(node.id)
             nodes.append(replace(node, outdated=True) if is_old else node)
         return tuple(sorted(nodes, key=lambda node: (not node.head, node.name, node.id)))

@@ -48,6 +48,8 @@ def _is_recorded(node: Node, record: NodeRecord | None) -> bool:
 
 def _see(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None:
     old = change.record
+    if len(listed) == 1 and listed[0] == old.seen and old.seen.id in old.ids:  # true for most nodes in most passes
+        return
     living = {node.id: replace(node, stopped_ids=()) if node.stopped_ids else node for node in listed if node.state is NodeState.READY}
     before = _learn_shutdowns(change, listed) if old.ids and old.reachable else ()
     if new_ids := [node.id for node in listed if node.id not in old.ids]:
