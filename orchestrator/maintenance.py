@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from sqlalchemy import URL, Engine
 
     from orchestrator.adapters.db.store import SqlStore
+    from orchestrator.core.nodes.records import NodeRecord
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +91,7 @@ def people(settings: Settings) -> tuple[list[Project], list[User]]:
         return list(SqlProjects(engine).all().values()), SqlPeople(engine).users()
 
 
-def worker_names(settings: Settings) -> list[str]:
+def list_workers(settings: Settings) -> list[NodeRecord]:
     """Return the workers that the server lists, also lost ones. None if the database is not up to date. Raises like ``people``."""
     from orchestrator.adapters.db.nodes import SqlNodes
     from orchestrator.core.nodes.observation import forgotten
@@ -98,7 +99,7 @@ def worker_names(settings: Settings) -> list[str]:
     if (found := missing_revisions(settings)) is None or found[0]:
         return []
     with database(settings.database_url) as engine:
-        return [name for name, record in SqlNodes(engine).records().items() if record.seen.cpus > 0 and not forgotten(record, time.time())]
+        return [record for record in SqlNodes(engine).records().values() if record.seen.cpus > 0 and not forgotten(record, time.time())]
 
 
 def try_secrets(settings: Settings, keys: Sequence[str]) -> int:

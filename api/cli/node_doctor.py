@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from api.joining import membership
@@ -13,6 +13,7 @@ from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.adapters.ray.existing import check_reachable
 from orchestrator.adapters.ray.node_survey import survey_nodes
 from orchestrator.adapters.storage.home import MARKS
+from orchestrator.core.nodes.names import HEAD
 from orchestrator.errors import Unavailable
 from orchestrator.settings import Settings
 from workers.health.admission import Finding, Problem, run_check
@@ -22,6 +23,7 @@ from workers.health.storage_proof import StorageUnusable, not_shared, require_wr
 NAMED = 3  # nodes in a row
 ROWS = 3  # for each check and outcome, and one more for all other nodes
 LOST = Finding("answer", False, "it has left the cluster", "start it again, or see `keepstep node get NODE` if it is gone for good")
+SHUT_DOWN = Finding("answer", True, "not checked, because it was shut down")
 
 
 @dataclass(frozen=True)
@@ -38,12 +40,19 @@ def examine_nodes(settings: Settings) -> list[Finding]:
             found = survey_nodes(settings.ray_address, {}, settings.storage)
         elif (cluster := embedded_cluster.find(settings.state_dir)) is not None:
             found = survey_nodes(cluster.address, cluster.ray_variables, settings.storage)
+            found = [(name, finding) for name, finding in found if name != HEAD or not finding.ok]  # its machine is listed as a node
         else:
             return []
-        missing = set(maintenance.worker_names(settings)) - {name for name, _ in found}
+        absent = find_absent(settings, {name for name, _ in found})
     except (Unavailable, SettingsError, OSError) as error:
         return [Finding("nodes", False, f"not checked: {error}", "run this beside a running server, with its user and its variables")]
-    return sum_up([*((name, LOST) for name in sorted(missing)), *found])
+    return sum_up([*absent, *found])
+
+
+def find_absent(settings: Settings, present: Collection[str]) -> list[tuple[str, Finding]]:
+    """Return a finding for each other node that the server lists. Raises SettingsError, Unavailable."""
+    absent = (record for record in maintenance.list_workers(settings) if record.name not in present)
+    return sorted((record.name, SHUT_DOWN if record.is_shut_down else LOST) for record in absent)
 
 
 def sum_up(found: Iterable[tuple[str, Finding]]) -> list[Finding]:

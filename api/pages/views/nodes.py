@@ -69,7 +69,7 @@ class Row:
 
 def urgency(record: NodeRecord) -> Urgency:
     has_problem = any(condition.action is not HealthAction.RECORD for condition in record.reported + record.found)
-    if not record.reachable or record.automatic or (has_problem and record.faults):
+    if not record.reachable or record.automatic or record.lacks_storage or (has_problem and record.faults):
         return Urgency.NEEDS_YOU
     return Urgency.NOTABLE if has_problem or record.cordon else Urgency.FINE
 

@@ -59,7 +59,8 @@ class NodeProofs:
             self._nodes[node.id].collect()
             self._nodes_have_access |= node.cpus > 0 and self._nodes[node.id].proof.status is CheckStatus.PASSED
         self._start_due(occasions)
-        return {node_id: self._judge(one.proof) for node_id, one in self._nodes.items()}
+        is_early = sum(one.proof.status is not None for one in self._nodes.values()) < min(AT_ONCE, len(remote))
+        return {node_id: self._judge(one.proof, is_early) for node_id, one in self._nodes.items()}
 
     def _find_remote(self, nodes: Sequence[Node]) -> list[Node]:
         """The head counts even without CPUs, because coordinators run there."""
@@ -76,10 +77,11 @@ class NodeProofs:
             if one.proof.status is None:
                 one.call.add_done_callback(lambda _: self._wake())
 
-    def _judge(self, proof: StorageProof) -> StorageProof:
+    def _judge(self, proof: StorageProof, is_early: bool) -> StorageProof:
+        """``is_early``: too few nodes have answered to say that none has access. A refusal comes sooner than a proof."""
         if proof.status is CheckStatus.FAILED and not self._nodes_have_access:
             message = f"No node has access to {self._url}, so jobs must bring their own credentials."
-            return replace(proof, status=CheckStatus.SKIPPED, message=message)
+            return StorageProof() if is_early else replace(proof, status=CheckStatus.SKIPPED, message=message)
         return proof
 
     def _prove(self, node_id: str) -> StorageProof:

@@ -17,7 +17,7 @@ BREAKER_TRIPPED = (
     "KeepStep cordoned half of the nodes in a short time, so it has stopped cordoning. Newly sick nodes still get jobs. Look for a common "
     "cause or a wrong health rule, then run `keepstep node reset-breaker -r REASON`."
 )
-NO_NODE_LEFT = "Every node is cordoned or lost, so no job can start. `keepstep node list` says what to do about each."
+NO_NODE_LEFT = "Every node is cordoned, lost or without storage, so no job can start. `keepstep node list` says what to do about each."
 HEAD_UNHEALTHY = "HeadUnhealthy"
 HEAD_OUTDATED = "The cluster's head runs an older KeepStep, so no job can start. Run `keepstep down --save-jobs`, and upgrade all machines."
 

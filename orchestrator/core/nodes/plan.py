@@ -166,7 +166,8 @@ def _alarms(records: Sequence[NodeRecord], old: Alarms, tripped: bool, now: floa
     elif old.breaker_since is not None and _has_calmed(records, old.breaker_since, now):
         changed |= {"breaker_since": None, "breaker_reset_at": now}
         events.append(NodeEvent(None, now, NodeReason.BREAKER_RESET, "all nodes are well again, so KeepStep resumes automatic cordons"))
-    no_node = not any(record.takes_jobs for record in records) and any(record.automatic for record in records)
+    kept_out = (record.automatic or (record.is_worker and record.lacks_storage) for record in records)
+    no_node = not any(record.takes_jobs for record in records) and any(kept_out)
     if no_node and old.no_node_since is None:
         changed["no_node_since"] = now
         events.append(NodeEvent(None, now, NodeReason.NO_NODE_LEFT, NO_NODE_LEFT))

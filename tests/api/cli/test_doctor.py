@@ -6,6 +6,7 @@ import json
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
@@ -19,16 +20,19 @@ from api.joining import membership
 from keepstep.cli.main import app
 from keepstep.client.finding import ServerRecord
 from orchestrator.adapters.db.engine import open_engine
+from orchestrator.adapters.db.nodes import SqlNodes
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.ray.network_node import Machine
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.access import UserRole
+from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
 from orchestrator.core.projects import Project
-from orchestrator.maintenance import upgrade_database
+from orchestrator.maintenance import database, upgrade_database
 from orchestrator.people.users import Users
 from orchestrator.settings import Settings, access_token, load, secrets_keys
 from orchestrator.state_folder import KEY_FILE
 from tests.api.conftest import Running
+from tests.orchestrator.make import node
 from tests.orchestrator.store.values import new_job, submitted
 from workers.health.admission import Finding
 from workers.system.clock import SteadyClock
@@ -219,3 +223,11 @@ def test_a_machine_that_has_joined_is_not_examined_as_a_server(tmp_path: Path, b
     membership.save(state, membership.Membership(head=f"127.0.0.1:{busy}", ray_token="t", storage=str(tmp_path), machine=Machine(gpus=0)))
     found = {finding.name: finding.ok for finding in doctor.examine_all(load(state))}
     assert [found.get(name) for name in ("node", "cluster", "storage", "monitoring", "database")] == [False, True, False, True, None]
+
+
+def test_a_node_that_was_shut_down_is_no_problem(settings: Settings) -> None:
+    with database(settings.database_url) as engine:
+        store = SqlNodes(engine)
+        for listed in ([node("here"), node("lost"), node("off", shuts_down=True)], [node("here")]):
+            store.save(plan_nodes(NodeWorld(store.records(), listed), time.time()), None)
+    assert [(name, finding.ok) for name, finding in node_doctor.find_absent(settings, {"here"})] == [("lost", False), ("off", True)]

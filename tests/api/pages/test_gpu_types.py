@@ -9,6 +9,7 @@ import pytest
 
 from keepstep.client import Client
 from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
+from orchestrator.core.nodes.shared_storage import StorageProof
 from orchestrator.core.states import JobState
 from orchestrator.core.studies import rule
 from tests.api.cli.calls import job_file, keepstep
@@ -20,7 +21,7 @@ from tests.orchestrator import make
 from tests.orchestrator.nodes.fleet import fault
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
-from workers.contract.health import GpuUsage, HealthReport, Usage
+from workers.contract.health import CheckStatus, GpuUsage, HealthReport, Usage
 
 
 @pytest.fixture
@@ -136,3 +137,19 @@ def test_each_job_of_a_comparison_gets_its_own_defaults(server: Running, cluster
     assert answer.status_code == 201, answer.text
     trials = rule.planned(server.control.service.job(answer.json()["id"]).spec).values()
     assert {trial.resources.processes_per_node for trial in trials} == {2, 4}
+
+
+def test_a_node_says_what_it_cannot_check(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
+    store, now, text = server.control.store.nodes, server.control.clock.now(), "GPUs: <b>[red]"
+    reports = {"node0": HealthReport((), "", now, unavailable_checks=(text,))}
+    store.save(plan_nodes(NodeWorld(store.records(), cluster.nodes(), reports=reports), now), None)
+    assert [node["unavailable_checks"] for node in Client().nodes()] == [[text], []]
+    assert f"not checked {text}" in " ".join(keepstep("node", "get", "node0").stdout.split())
+    assert "GPUs: &lt;b&gt;[red]" in visitor.get("/nodes/node0").text
+    assert "Not checked" not in visitor.get("/nodes/node1").text
+
+
+def test_a_node_without_the_storage_needs_a_person(server: Running, cluster: SimCluster, visitor: Visitor) -> None:
+    store, proofs = server.control.store.nodes, {"node0": StorageProof(CheckStatus.FAILED, "It is not shared.", "Mount it.")}
+    store.save(plan_nodes(NodeWorld(store.records(), cluster.nodes(), proofs=proofs), server.control.clock.now()), None)
+    assert "1 of 2 nodes needs you" in visitor.get("/nodes").text

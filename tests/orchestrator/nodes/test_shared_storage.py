@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -115,3 +116,23 @@ def test_a_start_that_failed_for_the_storage_costs_no_budget(lacking: str, charg
     world = World((lost,), {lost.id: ended}, {key: ABSENT}, (), frozenset({key}), without_storage=frozenset({lacking}))
     (step,) = plan(world, NOW, ROOTS).steps
     assert (step.job.state, len(step.job.failures), step.job.stalled) == (JobState.PENDING, charged, charged)
+
+
+def test_it_is_an_alarm_if_no_node_has_the_storage(url: str) -> None:
+    cluster = Cluster(url, **{f"n{n}": "/missing" for n in range(4)})
+    cluster.until(lambda: True)
+    assert cluster.fleet.reasons[-1] == "NoNodeLeft"
+
+
+def test_a_node_without_the_bucket_is_not_excused_for_answering_first() -> None:
+    may_answer, answered = threading.Event(), threading.Semaphore(0)
+
+    def ask(name: str, url: str, nonce: str) -> str | None:
+        return respond(url, nonce) if name == "slow" and may_answer.wait(60) else "no login"
+
+    source, nodes = node_proofs.NodeProofs("memory://bucket", ask, False, answered.release), [node("fast"), node("slow")]
+    source.proofs(nodes, {})
+    for status in (None, "failed"):
+        assert answered.acquire(timeout=60)
+        assert source.proofs(nodes, {})["fast"].status == status
+        may_answer.set()
