@@ -13,11 +13,13 @@ from keepstep.client.errors import SettingsError
 from orchestrator import remembered
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.storage.access import FOLDERS
 from orchestrator.adapters.storage.copying import copy_storage
 from orchestrator.adapters.storage.home import MARKS, require_home
 from orchestrator.maintenance import save_and_end_cluster
 from orchestrator.settings import Settings
 from workers.checkpoint.storage import local_path, open_folder
+from workers.files.script_files import show_names
 
 UNCONFIRMED = b"copied\n"  # in the new marker while the old one exists. An empty one means that the user has moved the files
 
@@ -26,6 +28,7 @@ def adopt_storage(settings: Settings, store: SqlStore, say: Callable[[str], None
     """Make ``settings.storage`` the storage of this and all later commands. Raises SettingsError, Unavailable."""
     if settings.ray_address is None and _leaves_default(settings, store):
         _move(settings, store.installation(), say)
+        say(_advise_on_old(Path(settings.default_storage), store))
     require_home(store, settings.storage)
     remembered.save_storage(settings.state_dir, "" if settings.storage == settings.default_storage else settings.storage)
 
@@ -57,4 +60,14 @@ def _move(settings: Settings, installation: str, say: Callable[[str], None]) -> 
         markers.write(installation, [])
     except Exception as error:
         raise SettingsError(f"storage: cannot copy {old} to {url} ({error}). No file is lost; fix that, and run this again") from error
-    say(f"KeepStep no longer uses {old}. Delete it once your jobs run well")
+
+
+def _advise_on_old(old: Path, store: SqlStore) -> str:
+    reasons = []
+    if left := {entry.name for entry in old.iterdir()}.difference(FOLDERS):
+        reasons.append(f"KeepStep has not copied {show_names(left)}")
+    if jobs := [job.id for job in store.open_jobs()[0] if any(str(path) in job.spec.model_dump_json() for path in (old, old.resolve()))]:
+        reasons.append(f"it is named in the spec of {show_names(jobs)}")
+    if reasons:
+        return f"Don't delete {old}: {', and '.join(reasons)}"
+    return f"KeepStep no longer uses {old}. Delete it once the present jobs have ended, because their scripts may have saved that path"

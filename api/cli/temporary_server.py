@@ -23,7 +23,7 @@ from keepstep.client.finding import stored_token
 KEEPSTEP = (sys.executable, "-P", "-m", "keepstep.cli.main")
 DOWN_S = 120  # a process that hangs in a GPU's driver survives SIGKILL
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-SERVER_VARIABLES = [f"KEEPSTEP_{name}" for name in ("SERVER", "TOKEN", "HOST", "DATABASE_URL", "RAY_ADDRESS", "STORAGE", "WEBHOOK_URL")]
+SERVER_SETTINGS = ("SERVER", "TOKEN", "HOST", "DATABASE_URL", "RAY_ADDRESS", "STORAGE", "WEBHOOK_URL", "TLS_CERTIFICATE", "TLS_KEY")
 
 
 class NotStarted(Exception):
@@ -58,8 +58,8 @@ def time_limit(seconds: int) -> Iterator[None]:
 @contextmanager
 def temporary_server(folder: Path, *options: str) -> Iterator[Client]:
     """Run `keepstep up` with ``options`` on a free port, and `keepstep down` at the end. Raises NotStarted, NotStopped."""
-    for name in SERVER_VARIABLES:  # they may belong to a real server, which we must not touch
-        os.environ.pop(name, None)
+    for name in SERVER_SETTINGS:  # they may belong to a real server, which we must not touch
+        os.environ.pop(f"KEEPSTEP_{name}", None)
     command = [*KEEPSTEP, "up", *options, "--port", "0", "--json", "--state-dir", str(folder)]
     with (folder / "up.log").open("w+") as log:
         # In its own session, so that Ctrl-C reaches only this process, which then shuts down in order.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,6 +18,13 @@ from workers.system.private_files import lock_file, replace_private
 FILE, LOCK = "membership.json", "node.lock"
 
 
+def _read_machine_id() -> str:
+    try:
+        return Path("/etc/machine-id").read_text().strip()
+    except OSError:
+        return ""
+
+
 class Membership(BaseModel):
     """``head``: Ray's host:port. ``storage``: the cluster's folder or URL. ``machine``: the options of `keepstep join`."""
 
@@ -24,6 +32,9 @@ class Membership(BaseModel):
     ray_token: str = Field(repr=False)
     storage: str
     machine: Machine
+    # Either may change at a boot: a cloud renames its hosts, and a machine without a disk gets a new id.
+    host_name: str = Field(default_factory=socket.gethostname)
+    machine_id: str = Field(default_factory=_read_machine_id)
 
     @property
     def ray_variables(self) -> dict[str, str]:
@@ -39,11 +50,17 @@ def save(state_dir: Path, membership: Membership) -> None:
 def load(state_dir: Path) -> Membership:
     """Raises SettingsError."""
     try:
-        return Membership.model_validate_json((state_dir / FILE).read_bytes())
+        member = Membership.model_validate_json((state_dir / FILE).read_bytes())
     except FileNotFoundError:
         raise SettingsError(f"this machine has not joined a cluster with the state folder {state_dir}; {GET_A_NEW_LINE}") from None
     except ValidationError:  # its text would show the token
         raise SettingsError(f"{state_dir / FILE} is damaged, so this machine must join again; {GET_A_NEW_LINE}") from None
+    if member.host_name != socket.gethostname() and member.machine_id != _read_machine_id():
+        raise SettingsError(
+            f"{state_dir / FILE} belongs to the machine {member.host_name}. This one must join by itself, "
+            f"with its own --state-dir if they share that folder; {GET_A_NEW_LINE}"
+        )
+    return member
 
 
 @contextmanager

@@ -13,7 +13,7 @@ import os
 import stat
 import uuid
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from pydantic import TypeAdapter
@@ -80,8 +80,15 @@ class Mirror:
     def export(self, since_ns: int) -> None:
         """Copy what a job has written on a disk since ``since_ns``, so that it can continue in the object store. Changes nothing here."""
         written = {path: info for path, info in self._scan()[0].items() if info.st_ctime_ns >= since_ns}
-        versions = {path: self._upload(path, info, NEVER, whole=True, tick=lambda: None) for path, info in written.items()}
+        versions = {path: self._export_file(path, info) for path, info in written.items()}
         files_folder(self._url).write(_State().name, [Index(NEVER, versions).dumps()])
+
+    def _export_file(self, path: str, info: os.stat_result) -> Version:
+        version = self._upload(path, info, NEVER, whole=True, tick=lambda: None)
+        for home in (self._root.url, os.path.realpath(self._root.url)):
+            if version.link and is_below(version.link, home):  # on a node, the job's folder has another path
+                version = replace(version, link=os.path.relpath(version.link, Path(home, path).parent))
+        return replace(version, written_ns=info.st_mtime_ns)  # after `chown -R`, ctimes would put checkpoints in any order
 
     def _push(self, state: _State, generation: Generation, tick: Tick, writing: Writing, killed: bool) -> list[str]:
         found, closed = self._scan()

@@ -112,12 +112,12 @@ class OverwriteGuard:
                 earlier.release(tick)
 
     def _list_written(self, top: str, tick: Tick) -> Iterator[tuple[str, os.stat_result]]:
-        start_ns = self._files.read_start_ns(top)
+        is_from_job = self._files.make_written_test(top)
         found = self._files.walk(top)
         limit = MAX_SEARCHED_OUTSIDE if is_below(top, OUTSIDE) else MAX_SEARCHED
         for name, info in islice(found, limit):
             tick()
-            is_written = stat.S_ISREG(info.st_mode) and info.st_size and info.st_ctime_ns > start_ns and not is_transient(name)
+            is_written = stat.S_ISREG(info.st_mode) and info.st_size and is_from_job(info) and not is_transient(name)
             if is_written and not (is_below(top, OUTSIDE) and _is_foreign(name, top, info)):
                 yield name, info
         if next(found, None) is None:

@@ -98,7 +98,7 @@ class OwnCheckpoints:
 
     def _list_matches(self, tick: Tick) -> Iterator[OwnCheckpoint]:
         pattern = Path(self.when.removeprefix(SAVED_PREFIX))
-        start_ns = self.files.read_start_ns()
+        is_written = self.files.make_written_test()
         for match in (self._base / pattern.anchor).glob(str(pattern).lstrip("/")):
             tick()
             path = str(match if pattern.anchor else match.relative_to(self._base))
@@ -108,7 +108,7 @@ class OwnCheckpoints:
                 continue
             found = {file: info for file, info in islice(self.files.walk(name), MAX_SEARCHED) if stat.S_ISREG(info.st_mode)}
             files = {file.removeprefix(name): (info.st_size, info.st_mtime_ns) for file, info in found.items()}
-            times = [info.st_mtime_ns for info in found.values() or [top] if info.st_ctime_ns > start_ns or is_below(name, OUTSIDE)]
+            times = [info.st_mtime_ns for info in found.values() or [top] if is_written(info) or is_below(name, OUTSIDE)]
             yield OwnCheckpoint(path, name, name, files, max(times, default=0)).split_logs(self.record.logs)
 
     def _has_backup(self, backup: OwnCheckpoint) -> bool:

@@ -9,7 +9,7 @@ import contextlib
 import os
 import shutil
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from io import FileIO
 from itertools import count
 from pathlib import Path
@@ -23,6 +23,7 @@ BACKUP = "backup"  # the last whole copy of the script's own checkpoint
 OUTSIDE = "outside"
 UNPACKED = ".unpacked"  # an empty file that is newer than the job's code, and older than all that the job writes
 STARTED = f"{BACKUP}/started"  # the same from the job's first node, if each node unpacks the code itself
+OLDEST_CODE = ".oldest-code"  # only in a copy of the storage: an empty file with the mtime of the first file of the code
 DISK_SHARE = 0.25  # of the free space, so that our copies never fill the disk
 GB = 1 << 30
 
@@ -123,6 +124,21 @@ class ScriptFiles:
         """Return the time of the file system before which the job wrote nothing below ``top``."""
         marks = (UNPACKED, STARTED) if is_below(top, OUTSIDE) else (UNPACKED,)
         return min((info.st_mtime_ns for info in map(self.stat, marks) if info), default=0)
+
+    def make_written_test(self, top: str = "work") -> Callable[[os.stat_result], bool]:
+        """Return a function that says whether the job has written a file below ``top``.
+
+        In a copy of the storage, all ctimes are new. An old mtime alone proves nothing: a retry inherits checkpoints with theirs."""
+        start_ns, oldest = self.read_start_ns(top), self.stat(OLDEST_CODE)
+        code_times = range(oldest.st_mtime_ns, start_ns + 1) if oldest else range(0)
+        return lambda info: info.st_ctime_ns > start_ns and info.st_mtime_ns not in code_times
+
+    def mark_code_in(self, copy: ScriptFiles) -> None:
+        """Let a copy of this folder, which has kept the mtimes, tell the job's code from what the job wrote."""
+        is_written = self.make_written_test()
+        if times := [info.st_mtime_ns for _, info in self.walk("work") if not is_written(info)]:
+            copy.remove(OLDEST_CODE)
+            copy.write(OLDEST_CODE, [], min(times), durable=False)
 
     def measure_spare_bytes(self) -> int:
         return int(shutil.disk_usage(self.home).free * DISK_SHARE)

@@ -25,6 +25,7 @@ from keepstep.cli.commands.nodes import show_invitation
 from keepstep.cli.commands.options import AsJson, StateDir
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import record
+from orchestrator import remembered
 from orchestrator.roles import Role
 
 if TYPE_CHECKING:
@@ -171,9 +172,11 @@ def _serve(
 
 
 def explain_join_obstacle(chosen: Settings) -> str | None:
-    """Return what keeps other machines out, if ``host`` suggests that the user expects them."""
+    """Return what keeps other machines out, if the user seems to expect them."""
     if chosen.ray_address is None and chosen.host in ("0.0.0.0", "::"):
         return f"With {chosen.host}, other machines reach only the API. To let them join, give `--host` this machine's address."
+    if not (chosen.ray_address or chosen.cluster_host) and remembered.load_network(chosen.state_dir):
+        return "Machines that had joined stay out, and jobs that need them wait. To let them back in, restart with `--host` as before."
     if chosen.cluster_host and chosen.storage == chosen.default_storage:
         return (
             "The storage is in the state folder, but machines that join need a shared one. "
@@ -206,7 +209,7 @@ def down(
     running, unless you say --save-jobs: do that before you restart or upgrade that cluster. This also stops a reconciler that uses the same
     state folder.
     """
-    from orchestrator import maintenance, remembered
+    from orchestrator import maintenance
 
     chosen, say = load_settings(state_dir), (lambda _: None) if as_json else show.remark
     if force and save_jobs:

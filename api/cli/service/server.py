@@ -23,6 +23,7 @@ from orchestrator.adapters.db.engine import sqlite_path
 from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.adapters.ray.cluster_network import resolve_host
 from orchestrator.errors import Unavailable
+from orchestrator.remembered import load_storage
 from orchestrator.settings import Settings
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import is_own, owner
@@ -71,7 +72,9 @@ def install(settings: Settings, nodes: int | None, gpus_per_node: int | None, sa
     given = {"--storage": settings.storage, "--nodes": nodes, "--gpus-per-node": gpus_per_node}
     options = [f"{name}={value}" for name, value in given.items() if value is not None]
     say(f"starting {units.SERVER} ...")
-    systemd.install(units.SERVER, units.render_server(systemd.PROGRAM, options, systemd.list_mounts()), _collect_variables(settings))
+    unit = units.render_server(systemd.PROGRAM, options, systemd.list_mounts())
+    storage = load_storage(settings.state_dir)  # once the files have moved, the old unit would lead to outdated ones
+    systemd.install(units.SERVER, unit, _collect_variables(settings), may_go_back=lambda: load_storage(settings.state_dir) == storage)
     _link_as_default(settings.state_dir, say)
     if (running := record(settings.state_dir)) is None:
         raise Unavailable(f"{units.SERVER} has stopped again; `journalctl -u {units.SERVER}` shows why")

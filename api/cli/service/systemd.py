@@ -75,26 +75,43 @@ def stop(name: str, say: Callable[[str], None]) -> None:
         _systemctl("stop", name)
 
 
-def install(name: str, unit: str, variables: Mapping[str, str]) -> str:
-    """Write, enable and start a service that does not run. Return what it reports once it is ready. Raises Unavailable."""
+def install(name: str, unit: str, variables: Mapping[str, str], may_go_back: Callable[[], bool] = lambda: True) -> str:
+    """Write, enable and start a service that does not run. Return what it reports once it is ready. Raises Unavailable.
+
+    If an update fails and ``may_go_back`` agrees, the service runs as before."""
     environment_file, previous = Path(units.environment_path(name)), read_environment(name)
-    _write(environment_file, units.render_environment(variables), 0o600)
-    _write(UNITS / f"{name}.service", unit, 0o644)
+    previous_unit = _read_enabled_unit(name)
     if Path("/etc/needrestart").is_dir():  # or each update of a system library would interrupt the jobs
         _write(Path("/etc/needrestart/conf.d/keepstep.conf"), "$nrconf{override_rc}{qr(^keepstep-)} = 0;\n", 0o644)
-    _systemctl("enable", name)  # this also reloads the unit
     began = time.time()
+    if (report := _try_unit(name, unit, variables)) is not None:
+        return report
+    advice = f"Fix the cause, and run this command again. Its output:\n{_read_journal(name, began)}"
+    _systemctl("stop", name)
+    if not previous:  # later commands must not adopt what has failed
+        environment_file.unlink()
+    elif may_go_back():
+        _write(environment_file, units.render_environment(previous), 0o600)
+        if previous_unit and _try_unit(name, previous_unit, previous) is not None:
+            raise Unavailable(f"{name} did not start with your changes, so it runs as before. {advice}")
+    _systemctl("disable", "--now", name)
+    raise Unavailable(f"{name} did not start, so it is disabled. {advice}")
+
+
+def _read_enabled_unit(name: str) -> str | None:
+    with suppress(Unavailable, FileNotFoundError):
+        _systemctl("is-enabled", name)
+        return (UNITS / f"{name}.service").read_text()
+    return None
+
+
+def _try_unit(name: str, unit: str, variables: Mapping[str, str]) -> str | None:
+    _write(Path(units.environment_path(name)), units.render_environment(variables), 0o600)
+    _write(UNITS / f"{name}.service", unit, 0o644)
+    _systemctl("enable", name)  # this also reloads the unit
     with suppress(Unavailable):  # the journal says more
         start(name)
-    if (report := _wait_until_ready(name)) is not None:
-        return report
-    output = _read_journal(name, began)
-    _systemctl("disable", "--now", name)
-    if previous:  # later commands must not adopt what has failed
-        _write(environment_file, units.render_environment(previous), 0o600)
-    else:
-        environment_file.unlink()
-    raise Unavailable(f"{name} did not start, so it is disabled. Fix the cause, and run this command again. Its output:\n{output}")
+    return _wait_until_ready(name)
 
 
 def _wait_until_ready(name: str) -> str | None:

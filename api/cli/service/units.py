@@ -69,7 +69,6 @@ TimeoutStopSec={seconds}
 # After `keepstep down`, the server exits with 0 and stays down.
 Restart=on-failure
 RestartForceExitStatus=SIGHUP SIGPIPE
-OOMScoreAdjust=-500
 RestrictRealtime=yes"""
 
 _NODE_LIFECYCLE = """\

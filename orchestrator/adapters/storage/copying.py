@@ -39,6 +39,9 @@ def _copy_to_folder(source: Path, target: Path, staging: Path) -> None:
     tops = [top for top in (JOBS, *BY_CONTENT) if (source / top).is_dir()]
     for top in tops:
         _run("cp", "-a", f"{source / top}/.", str(staging / top))  # unlike shutil, it keeps owners, hard links and holes
+    for job_id in LocalFolder(source / JOBS).folders():
+        ScriptFiles(source / JOBS / job_id).mark_code_in(ScriptFiles(staging / JOBS / job_id))
+    _redirect_links(staging, source, target)
     _run("sync", "-f", str(staging))
     for top in tops:
         make_storage_folder(target / top)
@@ -48,6 +51,27 @@ def _copy_to_folder(source: Path, target: Path, staging: Path) -> None:
             _move_missing(staging / top / name, target / top / name)
     LocalFolder(staging).remove_all()
     _run("sync", "-f", str(target))
+
+
+def _redirect_links(staging: Path, source: Path, target: Path) -> None:
+    """Otherwise a script would read outdated files through its own links, and write into a folder that the user deletes."""
+    old_paths = (source, source.resolve())
+    for path, info in walk(LocalFolder(staging, staging), JOBS):
+        if stat.S_ISLNK(info.st_mode):
+            destination = (staging / path).readlink()
+            rest = next((destination.relative_to(old) for old in old_paths if destination.is_relative_to(old)), None)
+            if rest is not None and os.path.lexists(staging.joinpath(*rest.parts[:1])):
+                _replace_link(staging / path, target / rest)
+
+
+def _replace_link(link: Path, destination: Path) -> None:
+    """Keep owner and times, because scripts choose their newest checkpoint by time."""
+    own, above = link.lstat(), link.parent.stat()
+    link.unlink()
+    link.symlink_to(destination)
+    os.lchown(link, own.st_uid, own.st_gid)
+    for path, info in ((link, own), (link.parent, above)):
+        os.utime(path, ns=(info.st_atime_ns, info.st_mtime_ns), follow_symlinks=False)
 
 
 def _move_missing(source: Path, target: Path) -> None:

@@ -16,7 +16,7 @@ from keepstep.client.errors import SettingsError
 from keepstep.client.finding import find, store_login
 from orchestrator.adapters.ray.cluster_network import choose_network, resolve_host
 from orchestrator.adapters.ray.cluster_record import Cluster, default_size
-from orchestrator.remembered import save_network
+from orchestrator.remembered import Network, forget_host, save_network
 from orchestrator.settings import load
 from workers.system.ray_tls import own_hosts
 
@@ -76,3 +76,10 @@ def test_a_login_pins_its_certificate_only_for_its_server(tmp_path: Path) -> Non
     store_login(tmp_path, "https://a:1", "token", "/a.crt")
     assert find(tmp_path).certificate == find(tmp_path, "https://a:1", "other").certificate == "/a.crt"
     assert find(tmp_path, "https://b:1", "other").certificate == ""
+
+
+def test_up_after_down_says_that_joined_machines_stay_out(tmp_path: Path) -> None:
+    assert explain_join_obstacle(load(tmp_path)) is None
+    save_network(tmp_path, Network("token", 6379, "gpu-1"))
+    forget_host(tmp_path)
+    assert "stay out" in str(explain_join_obstacle(load(tmp_path)))

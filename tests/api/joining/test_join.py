@@ -26,7 +26,7 @@ from api.server import connections, examples
 from api.server.app import create_app
 from api.server.own_certificate import with_own_certificate
 from api.server.serve import Server, _tls
-from keepstep.client.errors import ApiError
+from keepstep.client.errors import ApiError, SettingsError
 from orchestrator.adapters.ray.embedded_cluster import Cluster
 from orchestrator.adapters.ray.network_node import Machine
 from orchestrator.core.model import Node, NodeState
@@ -208,3 +208,13 @@ def test_a_member_waits_without_server_or_secrets_and_runs_once(tmp_path: Path) 
         finally:
             process.terminate()
     assert process.returncode == 0
+
+
+def test_a_machine_does_not_continue_as_another_one_that_shares_its_home(tmp_path: Path) -> None:
+    own = membership.Membership(head="127.0.0.1:1", ray_token=RAY_TOKEN, storage="", machine=Machine())
+    for changed in ("host_name", "machine_id"):
+        membership.save(tmp_path, own.model_copy(update={changed: "new"}))
+        assert membership.load(tmp_path).head == own.head
+    membership.save(tmp_path, own.model_copy(update={"host_name": "gpu-7", "machine_id": "other"}))
+    with pytest.raises(SettingsError, match="belongs to the machine gpu-7"):
+        membership.load(tmp_path)

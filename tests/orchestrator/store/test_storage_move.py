@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -15,9 +17,12 @@ from orchestrator.adapters.storage.home import require_home
 from orchestrator.remembered import STORAGE_FILE
 from orchestrator.settings import load
 from orchestrator.storage_move import adopt_storage
+from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.orchestrator.store.values import new_job, submitted
 from workers.checkpoint.storage import open_folder, read_small
 from workers.files.mirror import Mirror
+from workers.files.own_checkpoints import OwnCheckpoints
+from workers.files.script_files import UNPACKED, ScriptFiles
 
 HOME = "jobs/job-aaaaaaaaaaaa"
 FILES = (f"{HOME}/checkpoints/1/manifest.json", f"{HOME}/work/best.pt", "bundles/a.zip", "uploads/b/parts/c")
@@ -85,8 +90,46 @@ def test_another_path_to_the_same_folder_keeps_its_marker(used: SqlStore, tmp_pa
     assert (tmp_path / "storage/installations" / used.installation()).exists()
 
 
-def test_a_node_gets_the_working_directory_back_from_a_bucket(used: SqlStore, tmp_path: Path) -> None:
-    url, node = f"memory://{used.installation()}", tmp_path / "node"
+def test_copied_code_does_not_count_as_written_by_the_job(used: SqlStore, tmp_path: Path) -> None:
+    for name in ("work/10.pt", "work/9.pt", UNPACKED, "work/best.pt", "work/inherited.pt"):
+        write(tmp_path / "storage" / HOME / name)
+        time.sleep(0.02)  # the clock of files is coarse
+    os.utime(tmp_path / "storage" / HOME / "work/inherited.pt", (5, 5))
+    adopt_storage(load(tmp_path, storage=str(tmp_path / "shared")), used, print)
+    found = OwnCheckpoints(ScriptFiles(tmp_path / "shared" / HOME), "*.pt", print).list_all(lambda: None)
+    assert [(one.path, one.written_ns > 0) for one in found] == [
+        ("best.pt", True),
+        ("inherited.pt", True),
+        ("10.pt", False),
+        ("9.pt", False),
+    ]
+
+
+def test_links_lead_into_the_new_folder(used: SqlStore, tmp_path: Path) -> None:
+    old, new, link = tmp_path / "storage", tmp_path / "shared", f"{HOME}/work/latest"
+    (old / link).symlink_to(old / FILES[1])
+    os.lchown(old / link, os.geteuid() or 65534, -1)
+    os.utime(old / HOME / "work", (5, 5))
+    adopt_storage(load(tmp_path, storage=str(new)), used, print)
+    assert (new / link).readlink() == new / FILES[1]
+    assert (new / link).lstat().st_uid == (old / link).lstat().st_uid
+    assert (new / HOME / "work").stat().st_mtime == 5
+
+
+def test_the_user_learns_what_still_needs_the_old_folder(used: SqlStore, tmp_path: Path) -> None:
+    write(tmp_path / "storage/my-data/a")
+    job, said = new_job(2), list[str]()
+    job = replace(job, spec=job.spec.model_copy(update={"inputs": {"model": str(tmp_path / "storage" / FILES[1])}}))
+    used.add_job(job, submitted(job), None, "")
+    adopt_storage(load(tmp_path, storage=str(tmp_path / "shared")), used, said.append)
+    assert all(word in said[-1] for word in ("Don't delete", "my-data", job.id))
+
+
+@pytest.mark.slow
+def test_a_node_gets_the_working_directory_back_from_a_bucket(used: SqlStore, tmp_path: Path, s3_url: str) -> None:
+    url, node, best = s3_url, tmp_path / "node", tmp_path / "storage" / FILES[1]
+    best.with_name("latest").symlink_to(best)
+    os.utime(best, (5, 5))  # as after `chown -R`, its ctime says nothing
     adopt_storage(load(tmp_path, storage=url), used, print)
     bucket = open_folder(url)
     assert {read_small(bucket, name) for name in FILES if "/work/" not in name} == {b"mine"}
@@ -95,4 +138,5 @@ def test_a_node_gets_the_working_directory_back_from_a_bucket(used: SqlStore, tm
     Mirror(node, f"{url}/{HOME}", pytest.fail).begin((2, 0), lambda: None)
     assert (node / "work/best.pt").read_text() == "mine"
     assert (node / "work/link").is_symlink()
-    bucket.remove_all()
+    assert (node / "work/best.pt").stat().st_mtime == 5
+    assert (node / "work/latest").resolve() == node / "work/best.pt"
