@@ -149,6 +149,19 @@ def release_lease(settings: Settings) -> Lease:
         return lease
 
 
+def require_own_cluster(settings: Settings) -> None:
+    """Raise SettingsError if the embedded cluster may run on another machine. From here it looks lost, and we would delete its record."""
+    from orchestrator.adapters.ray import cluster_record, embedded_cluster
+    from workers.system.ray_tls import own_hosts
+
+    cluster = cluster_record.load_cluster(settings.state_dir)
+    if cluster and cluster.host and cluster.host not in own_hosts() and embedded_cluster.find(settings.state_dir) is None:
+        raise SettingsError(
+            f"the cluster of {settings.state_dir} was started at {cluster.host}; run this command on that machine. "
+            "If it is gone or has a new address, add --force"
+        )
+
+
 def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None] = log.info) -> tuple[bool, list[Job]]:
     """End the embedded cluster. Return whether there was one, and the jobs that still ran in it. The server must be stopped.
 

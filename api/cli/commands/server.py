@@ -214,6 +214,8 @@ def down(
     chosen, say = load_settings(state_dir), (lambda _: None) if as_json else show.remark
     if force and save_jobs:
         raise SettingsError("--force saves nothing, so it does not go with --save-jobs; choose one")
+    if not force:
+        maintenance.require_own_cluster(chosen)
     ended = [name for name in server_record.NAMES if _end(chosen, name)]
     # Hold the lock, so that no server starts on this cluster while it is being stopped.
     with server_record.only_one(chosen.state_dir) if chosen.state_dir.is_dir() else nullcontext():

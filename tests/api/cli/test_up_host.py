@@ -15,7 +15,7 @@ from keepstep.cli.main import app
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import find, store_login
 from orchestrator.adapters.ray.cluster_network import choose_network, resolve_host
-from orchestrator.adapters.ray.cluster_record import Cluster, default_size
+from orchestrator.adapters.ray.cluster_record import Cluster, default_size, load_cluster, save_cluster
 from orchestrator.remembered import Network, forget_host, save_network
 from orchestrator.settings import load
 from workers.system.ray_tls import own_hosts
@@ -83,3 +83,11 @@ def test_up_after_down_says_that_joined_machines_stay_out(tmp_path: Path) -> Non
     save_network(tmp_path, Network("token", 6379, "gpu-1"))
     forget_host(tmp_path)
     assert "stay out" in str(explain_join_obstacle(load(tmp_path)))
+
+
+def test_down_leaves_the_cluster_of_another_machine_with_the_same_home(tmp_path: Path) -> None:
+    cluster = Cluster("5ca1ab1e", "203.0.113.9:6379", "token", str(tmp_path / "ray"), 1, host="203.0.113.9")
+    save_cluster(tmp_path, cluster)
+    for options, left in (([], cluster), (["--force"], None)):
+        CliRunner().invoke(app, ["down", *options, "--state-dir", str(tmp_path)])
+        assert load_cluster(tmp_path) == left
