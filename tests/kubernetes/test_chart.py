@@ -150,3 +150,6 @@ def test_restricted_pods_run_a_job_that_outlives_the_release(kubernetes: Kuberne
         assert release.read_secrets() == secrets
         with release.connected():
             assert [job["state"] for job in release.get("/jobs")["items"]] == ["SUCCEEDED"]
+        release.kubectl("delete", "secret", "keepstep-secrets")
+        with pytest.raises(AssertionError, match="Restore it, or set existingSecret"):
+            release.helm("upgrade")
