@@ -115,7 +115,7 @@ def _copy_locals(frame: FrameType) -> dict[str, Any] | None:
     code = frame.f_code
     if sys.version_info >= (3, 13) or not code.co_flags & inspect.CO_OPTIMIZED:
         return dict(frame.f_locals)
-    if _may_listen_only_ats(code):
+    if _may_keep_locals(code):
         return None
     written = frame.f_locals
     variables = dict(written)
@@ -126,7 +126,7 @@ def _copy_locals(frame: FrameType) -> dict[str, Any] | None:
     return variables
 
 
-def _may_listen_only_ats(code: CodeType) -> bool:
+def _may_keep_locals(code: CodeType) -> bool:
     if "locals" not in code.co_names and "vars" not in code.co_names:
         return False
     lines = [linecache.getline(code.co_filename, line) for _, _, line in code.co_lines() if line]
