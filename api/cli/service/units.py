@@ -76,7 +76,7 @@ _NODE_LIFECYCLE = """\
 KillMode=mixed
 TimeoutStopSec={seconds}
 Restart=always
-PrivateTmp=yes"""
+# No PrivateTmp: with an object store, working directories are in /tmp, and must outlive a restart."""
 
 
 def environment_path(name: str) -> str:
