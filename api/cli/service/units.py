@@ -46,6 +46,7 @@ LimitNOFILE=1048576
 TasksMax=infinity
 
 # Root gives each project its own user. Training needs devices, the kernel log, and perhaps data in /home.
+# /tmp and /dev/shm are not private, because working directories and snapshots must outlive a restart.
 CapabilityBoundingSet=~CAP_SYS_BOOT CAP_SYS_TIME CAP_MAC_ADMIN CAP_MAC_OVERRIDE
 LockPersonality=yes
 NoNewPrivileges=yes
@@ -75,8 +76,7 @@ _NODE_LIFECYCLE = """\
 # Only the main process gets SIGTERM. It drains the node.
 KillMode=mixed
 TimeoutStopSec={seconds}
-Restart=always
-# No PrivateTmp: with an object store, working directories are in /tmp, and must outlive a restart."""
+Restart=always"""
 
 
 def environment_path(name: str) -> str:
