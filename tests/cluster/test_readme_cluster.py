@@ -111,6 +111,7 @@ def test_a_crash_of_the_server_and_a_reboot_of_each_machine_lose_no_step(cluster
     assert not any(incident["lost_steps"] for incident in job.items("incidents"))
     steps = finished_steps(job)
     assert len(steps) == len(set(steps)), "no rank has made a step twice"
+    assert job.messages("ColdStart") == []
     assert_undisturbed(job, attempts=4)
 
 

@@ -37,4 +37,5 @@ def test_a_users_job_continues_in_the_service() -> None:
         assert job.id in cluster.run(1, "keepstep ls")
         job.wait_step(job.get()["best_step"] + 3, 120)
         last_step = finish(job, attempts=2)
+        assert job.messages("ColdStart") == []
         assert len((job.home / "work" / "samples").read_text().splitlines()) == last_step, "no step was repeated"

@@ -252,7 +252,7 @@ class RayMonitors:
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
         there = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
-        warm = self._warm if node.runs_jobs else ()
+        warm = self._warm if node.runs_jobs else None  # with (), a head would end the launchers that its local nodes share
         memory = _memory(node, wanted)
         if node.report is None and any(sibling.gpus != node.gpus for sibling in self._machines[node.name]):
             memory = merging.forget_inventory(memory)
