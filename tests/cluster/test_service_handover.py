@@ -27,8 +27,14 @@ def test_a_users_job_continues_in_the_service() -> None:
         cluster.run(1, "useradd -m ann")
         as_ann(f"mkdir code; cp {SCRIPTS}/moves.py code; keepstep up > up.log 2>&1 &")
         wait_for("her server", lambda: "listens" in as_ann("cat up.log"), 120)
-        job = Job(cluster, json.loads(as_ann("cd code; keepstep run --detach --json -- python moves.py"))["id"])
-        wait_for("a step", lambda: json.loads(as_ann(f"keepstep get {job.id} --json"))["step"], 120)
+        job = Job(cluster, json.loads(as_ann("cd code; keepstep run --framework pytorch --detach --json -- python moves.py"))["id"])
+
+        def has_stepped() -> bool:
+            seen = json.loads(as_ann(f"keepstep get {job.id} --json"))
+            assert seen["state"] != "FAILED", seen["message"]
+            return bool(seen["step"])
+
+        wait_for("a step", has_stepped, 120)
 
         down, chown, option, _ = re.findall(r"`(.*?)`", cluster.run(1, "! SUDO_USER=ann keepstep up --service 2>&1"))
         as_ann(down)

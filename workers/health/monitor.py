@@ -42,7 +42,7 @@ class NodeMonitor:
     """``storage``: the installation's. ``memory``: from the last report of this node. Every ``now`` is the server's time. Thread-safe."""
 
     def __init__(self, config: HealthConfig, storage: str, memory: str = "", warm: Sequence[str] | None = None) -> None:
-        """``warm``: the frameworks to keep warm; None outside of Ray."""
+        """``warm``: the frameworks to keep warm; None outside of Ray, and on a node that runs no jobs."""
         self._warming, self._tending = None if warm is None else Warming(node_folder(), warm), Calls(1)
         self._config, self._storage, self._memory = config, storage, load(memory)
         self._real = RealDevice(config.probe_timeout_seconds, storage)
