@@ -57,8 +57,7 @@ def test_a_job_spans_two_workers_and_a_new_one_is_cordoned_like_its_machine(tmp_
         assert all(any("NodeMonitor" in " ".join(child.cmdline()) for child in raylet.children()) for raylet in raylets)
 
         server.post("/nodes/gpu-1/cordon", {"reason": "a new fan"}).raise_for_status()
-        raylets[1].kill()
-        stack.enter_context(started(*worker))
+        raylets[1].kill()  # its worker starts another
         wait_for("the loss is in the history", has_lost_one)
         wait_for("both are listed", lambda: listed() == [("gpu-1", "cordoned")] * 2)
         server.post("/nodes/gpu-1/uncordon", {"reason": "done"}).raise_for_status()

@@ -55,5 +55,5 @@ spec:
           {{- $env := dict "KEEPSTEP_NODE_CACHE" "/cache/keepstep" "KEEPSTEP_NODE_CACHE_GB" .cacheGb "NEEDS_RDMA" .rdmaResource }}
           {{- $mounts := dict "shared-memory" "/dev/shm" "tmp" "/tmp" "cache" "/cache" }}
           {{- include "keepstep.container" (dict "root" $ "env" $env "mounts" $mounts) | nindent 10 }}
-            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: {{ .onePerMachine | ternary "spec.nodeName" "metadata.name" }}}}}
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
 {{- end }}
