@@ -175,16 +175,18 @@ def close_group(group: Group, now: float, outcome: Outcome, reason: Reason, mess
     return Decision(group, (StopRanks(group.generation),), reason, now + REPEAT_S)
 
 
-def _keeps_files(group: Group, seen: Observation) -> bool:
+def _keeps_files(group: Group, seen: Observation, now: float) -> bool:
     """Return whether the group stays for files of the script that an object store has not accepted yet."""
     request = seen.end or group.end
-    if (request is not None and not request.will_resume) or (group.roster.vacate is not None and group.roster.vacate.urgent):
+    is_urgent = group.roster.vacate is not None and group.roster.vacate.urgent
+    has_time = any(now < shutdown.deadline for shutdown in seen.shutdowns.values())
+    if (request is not None and not request.will_resume) or (is_urgent and not has_time):
         return False
     return any(a.status and a.status.retries_files and a.missing_since is None and not a.node_lost for a in seen.agents)
 
 
 def closing(group: Group, seen: Observation, now: float) -> Decision:
-    if _keeps_files(group, seen):
+    if _keeps_files(group, seen, now):
         problem = storage_problem(group, seen, needs_writes=True)
         waiting = group if problem is None else group.waiting_for_storage(now, problem)
         return Decision(waiting, (StopRanks(group.generation),), "WaitingForStorage", now + REPEAT_S)

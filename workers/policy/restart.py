@@ -63,7 +63,7 @@ from workers.policy.restoring import locate, stage
 from workers.policy.rollback import finish_rollback
 from workers.policy.second_try import settle_errors
 from workers.policy.serving import needed, restart_after, tend_restarts
-from workers.policy.shutdowns import follow_shutdowns, must_save_now
+from workers.policy.shutdowns import follow_shutdowns, has_own_progress, must_save_now, would_strand_files
 from workers.policy.starting_over import remember_later_stage, remember_start
 from workers.policy.storage_wait import await_storage, blame_storage
 from workers.policy.vacating import save_and_vacate, started_small, too_few_nodes
@@ -270,7 +270,7 @@ def _watch(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: 
         ready_at = training_since(group, ranks, now)
         if ready_at is not None and ready_at <= now:
             group = now_training(group, ranks, now)
-        else:
+        elif not has_own_progress(group, seen):
             look_again_at = min(t for t in (ready_at, hang.look_again_at, now + 60.0) if t is not None)
             return Decision(group, (*freed, *hang.actions), "WaitingForFirstStep", look_again_at)
     group, move = begin_move(group, seen, ranks, now)
@@ -313,7 +313,7 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
         if stuck and now - group.since > AGENT_RETURN_S:
             return lose_group(group, now, Reason.PROCESSES_STUCK, f"processes {stuck} survived SIGKILL. Restart their node")
         return stop_ranks(group, seen, now)
-    if copying(seen):  # agents give up by themselves if storage stalls
+    if copying(seen) or would_strand_files(group, seen):  # agents give up if storage stalls, and a shutdown soon ends the group
         return Decision(group, (), "CopyingFiles", now + REPEAT_S)
     if breaks(seen, now) and now - group.since < AGENT_RETURN_S:  # it heals, or one of its nodes soon counts as lost
         return Decision(group, (), "WaitingForNetwork", now + REPEAT_S)

@@ -86,9 +86,22 @@ def must_save_now(group: Group, seen: Observation, now: float) -> bool:
     if any(rank.ended_at is not None for rank in ranks):
         return False
     if not any(rank.restored_at for rank in ranks):
-        return not group.training and not group.roster.untried
+        return not (group.training or group.roster.untried or has_own_progress(group, seen))
     has_snapshots = all(rank.restored_at and not rank.has_stepped_down for rank in ranks)
     return has_snapshots and any(now >= (shutdown.since + shutdown.deadline) / 2 for shutdown in pressing)
+
+
+def has_own_progress(group: Group, seen: Observation) -> bool:
+    """Return whether a shutdown ends ranks whose steps only the script can save. They need SIGTERM even if those steps are repeated."""
+    if not (_find_pressing(group, seen) and group.roster.vacates) or group.roster.untried:
+        return False
+    return any(rank.step_at and (rank.has_stepped_down or not rank.restored_at) for rank in ranks_of(group, seen))
+
+
+def would_strand_files(group: Group, seen: Observation) -> bool:
+    """Return whether a node that shuts down has files of the script that an object store has not accepted yet."""
+    retrying = (agent for agent in seen.agents if agent.status and agent.status.retries_files)
+    return any(group.place(agent.index).node_id in seen.shutdowns for agent in retrying)
 
 
 def have_all_ranks_ended(group: Group, seen: Observation) -> bool:

@@ -15,7 +15,7 @@ from workers.policy.shutdowns import have_all_ranks_ended
 
 NEW, OLD, LATE = (Shutdown(NOW - age_s, NOW - age_s + 300) for age_s in (0, 5, 151))
 OWN_CHECKPOINTS = {"restored_at": None}
-STARTING = {"restored_at": None, "new_step_at": None, "step": None}
+STARTING = {"restored_at": None, "new_step_at": None, "step": None, "step_at": None}
 
 
 @pytest.mark.parametrize(
@@ -41,3 +41,23 @@ def test_how_ranks_leave(shutdowns: dict[str, Shutdown], ranks: dict[str, Any], 
 def test_each_node_must_confirm_the_end_of_its_ranks(stopped: bool, fenced: int, ended: bool) -> None:
     seen = look(status(0, fenced=GENERATION), status(1, stopped=stopped, fenced=fenced))
     assert have_all_ranks_ended(group(Stage.ENDED, outcome=Outcome.STOPPED), seen) == ended
+
+
+@pytest.mark.parametrize("own", [OWN_CHECKPOINTS, OWN_CHECKPOINTS | {"reports_steps": False, "counted": True}])
+def test_a_script_that_repeats_steps_gets_its_grace_period(own: dict[str, Any]) -> None:
+    shutdowns = {"head": Shutdown(NOW, NOW + 300, is_head=True)}
+    seen = ranks_seen(*(rank(number, step=30, new_step_at=None, **own) for number in (0, 1)), shutdowns=shutdowns)
+    first = decide_group(group(Stage.TRAINING, reports_steps="counted" not in own, counted_step=40), seen, NOW)
+    assert first.actions == decide_group(first.group, seen, NOW + 5).actions == (TerminateRanks(GENERATION),)
+    assert decide_group(first.group, seen, NOW + 60).actions == (StopRanks(GENERATION),)
+
+
+@pytest.mark.parametrize(("later_s", "stage"), [(0, Stage.CLOSING), (300, Stage.ENDED)])
+def test_a_failed_upload_is_retried_until_the_deadline(later_s: float, stage: Stage) -> None:
+    seen = look(status(0, retries_files=True), status(1), shutdowns={"n0": OLD})
+    assert decide_group(group(Stage.CLOSING, outcome=Outcome.STOPPED), seen, NOW + later_s).group.stage is stage
+
+
+def test_no_generation_starts_without_the_files_of_the_node_that_stops() -> None:
+    seen = look(status(0, retries_files=True), status(1), shutdowns={"n0": NEW})
+    assert decide_group(group(Stage.STOPPING, started_at=NOW - 20), seen, NOW).reason == "CopyingFiles"
