@@ -102,7 +102,7 @@ def leave_pledge(url: str) -> Iterator[str]:
 
 def check_pledge(url: str, secret: str) -> str:
     """Check on the server that the sender of ``secret`` has written in the storage. Raises Problem, StorageUnusable."""
-    if not _use(_exists, url, _name_pledge(secret)):
+    if not _use(_is_file, url, _name_pledge(secret)):
         raise not_shared(url, OTHER_FILES)
     return f"the machine can write in {url}"
 
@@ -139,6 +139,11 @@ def _write(url: str, name: str) -> None:
 
 def _exists(url: str, name: str) -> bool:
     return open_folder(url).size(name) is not None
+
+
+def _is_file(url: str, name: str) -> bool:
+    """A folder proves less, because a job can name one as its ``checkpoint.storage``."""
+    return _exists(url, name) and name not in open_folder(url).folders()
 
 
 def _remove(url: str, name: str) -> None:
