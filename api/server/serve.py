@@ -62,6 +62,7 @@ class Server(uvicorn.Server):
     def __init__(self, config: uvicorn.Config, ready: Callable[[], None]) -> None:
         super().__init__(config)
         self._ready = ready
+        self.stopped_by: int | None = None  # the latest signal
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         for listener in sockets or ():
@@ -88,8 +89,8 @@ def serve(
     adopts_storage: bool = False,
     as_service: bool = False,
     say: Callable[[str], None] = log.info,
-) -> None:
-    """Run a server until a signal arrives. For other arguments and errors see ``bootstrap.running``."""
+) -> int | None:
+    """Run a server until a signal arrives, and return that. For other arguments and errors see ``bootstrap.running``."""
     prepare_state_dir(settings.state_dir)
     servers: list[Server] = []
     name = server_record.RECONCILER if role is Role.RECONCILER else server_record.SERVER
@@ -126,6 +127,7 @@ def serve(
         servers.append(Server(config, announce))
         stay_responsive()
         asyncio.run(servers[0].serve(sockets=[listener]))
+    return servers[0].stopped_by
 
 
 async def _collect_garbage() -> None:
@@ -148,9 +150,10 @@ def stay_responsive() -> None:
 def _signals(servers: list[Server]) -> Iterator[None]:
     """Stop the server on SIGINT or SIGTERM. Before it runs, raise Stop."""
 
-    def stop(*_: object) -> None:
+    def stop(number: int, _frame: object) -> None:
         if not servers:
             raise Stop
+        servers[0].stopped_by = number
         servers[0].should_exit = True
 
     before = {number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM)}

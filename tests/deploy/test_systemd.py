@@ -7,6 +7,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import threading
@@ -15,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from api.cli.commands.server import DOWN_SIGNAL, choose_exit_code
 from api.cli.service import units
 from api.cli.service.systemd import PROGRAM
 from tests.cluster.conftest import KEEPSTEP, wait_for
@@ -155,3 +157,8 @@ def test_a_failed_update_leaves_the_service_as_it_was(hosts: Hosts) -> None:
     hosts.run(1, "systemctl is-enabled keepstep-server && systemctl is-active keepstep-server")
     assert install("1 / 0", "moved", may_go_back=False).endswith('ODD="moved"\n')
     hosts.run(1, "! systemctl is-enabled keepstep-server && ! systemctl is-active keepstep-server")
+
+
+def test_only_down_ends_the_service_with_success() -> None:
+    assert choose_exit_code(True, signal.SIGTERM) != 0
+    assert choose_exit_code(True, DOWN_SIGNAL) == choose_exit_code(False, signal.SIGTERM) == 0

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
+import signal
 import sys
 import threading
 import time
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from orchestrator.settings import Settings
 
 STOP_S = 15.0
+DOWN_SIGNAL = signal.SIGINT
 SLOW_START_S = 20.0  # print the reason if a start takes longer
 RECONCILER_PORT = 8766
 PARTS = {Role.UP: "", Role.API: "'s API", Role.RECONCILER: "'s reconciler"}
@@ -159,7 +161,7 @@ def _serve(
     slow.daemon = True
     slow.start()
     try:
-        serve(chosen, role, ready, nodes, gpus_per_node, adopts_storage=adopts_storage, as_service=notify is not None, say=say)
+        stopped_by = serve(chosen, role, ready, nodes, gpus_per_node, adopts_storage=adopts_storage, as_service=notify is not None, say=say)
     except Stop:
         show.remark("\nstopped before the server was ready")
         raise typer.Exit(show.INTERRUPTED) from None
@@ -168,7 +170,12 @@ def _serve(
     show.remark(GOODBYE[role])
     # Everything is closed. A normal exit waits for all threads, and a thread stuck on unresponsive storage never ends.
     logging.shutdown()
-    os._exit(0)
+    os._exit(choose_exit_code(role is Role.UP and notify is not None, stopped_by))
+
+
+def choose_exit_code(is_service: bool, stopped_by: int | None) -> int:
+    """Only `keepstep down` may end the service for good. After a plain `kill`, its jobs would run on, and no reboot would save them."""
+    return 128 + signal.SIGTERM if is_service and stopped_by != DOWN_SIGNAL else 0
 
 
 def explain_join_obstacle(chosen: Settings) -> str | None:
@@ -241,7 +248,7 @@ def _end(chosen: Settings, name: str) -> bool:
         if server_record.is_held(chosen.state_dir, name):
             raise SettingsError(f"a {name} is starting or stopping on {chosen.state_dir}; try again")
         return False
-    process.terminate()
+    process.send_signal(DOWN_SIGNAL)
     deadline = time.monotonic() + STOP_S
     while server_record.is_held(chosen.state_dir, name):
         if time.monotonic() > deadline:
