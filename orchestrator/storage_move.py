@@ -6,8 +6,11 @@ Afterward, the old one keeps all other files, but no server continues jobs from 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
+
+import psutil
 
 from keepstep.client.errors import SettingsError
 from orchestrator import remembered
@@ -21,16 +24,30 @@ from orchestrator.settings import Settings
 from workers.checkpoint.storage import local_path, open_folder
 from workers.files.script_files import show_names
 
+FSTAB = Path("/etc/fstab")
 UNCONFIRMED = b"copied\n"  # in the new marker while the old one exists. An empty one means that the user has moved the files
 
 
 def adopt_storage(settings: Settings, store: SqlStore, say: Callable[[str], None]) -> None:
     """Make ``settings.storage`` the storage of this and all later commands. Raises SettingsError, Unavailable."""
+    if settings.storage not in (store.storage(), settings.default_storage):
+        _require_mounted(settings.storage)
     if settings.ray_address is None and _leaves_default(settings, store):
         _move(settings, store.installation(), say)
         say(_advise_on_old(Path(settings.default_storage), store))
     require_home(store, settings.storage)
     remembered.save_storage(settings.state_dir, "" if settings.storage == settings.default_storage else settings.storage)
+
+
+def _require_mounted(url: str) -> None:
+    """Refuse a bare mount point. A new storage has no marker yet that would show it."""
+    if (target := local_path(url)) is None or not os.access(FSTAB, os.R_OK):
+        return
+    rows = (line.partition("#")[0].split() for line in FSTAB.read_text(errors="replace").splitlines())
+    planned = {Path(row[1].replace(r"\040", " ")) for row in rows if len(row) > 1}
+    for folder in planned.intersection((target, *target.parents, target.resolve(), *target.resolve().parents)) - {Path("/")}:
+        if not any(Path(mount.mountpoint) == folder.resolve() for mount in psutil.disk_partitions(all=True)):
+            raise SettingsError(f"storage: {folder} is in {FSTAB} but not mounted, so a mount would hide your jobs' files; mount it first")
 
 
 def _leaves_default(settings: Settings, store: SqlStore) -> bool:

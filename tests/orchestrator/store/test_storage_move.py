@@ -140,3 +140,11 @@ def test_a_node_gets_the_working_directory_back_from_a_bucket(used: SqlStore, tm
     assert (node / "work/link").is_symlink()
     assert (node / "work/best.pt").stat().st_mtime == 5
     assert (node / "work/latest").resolve() == node / "work/best.pt"
+
+
+def test_nothing_moves_to_a_share_that_is_not_mounted(used: SqlStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    write(tmp_path / "fstab", f"/dev/a / ext4\n\n#nas:/b {tmp_path} nfs\nnas:/a {tmp_path}/my\\040share/ nfs nofail 0 0\n")
+    monkeypatch.setattr("orchestrator.storage_move.FSTAB", tmp_path / "fstab")
+    with pytest.raises(SettingsError, match=r"my share is in .* not mounted"):
+        adopt_storage(load(tmp_path, storage=str(tmp_path / "my share/keepstep")), used, print)
+    adopt_storage(load(tmp_path, storage=str(tmp_path / "other")), used, print)
