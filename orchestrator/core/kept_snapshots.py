@@ -13,6 +13,7 @@ from keepstep.reasons import EventReason, Reason
 from orchestrator.core.actions import JobStep, RemoveGroup
 from orchestrator.core.claims import SnapshotSite
 from orchestrator.core.model import Attempt, Event, Job, Node, NodeState
+from orchestrator.core.nodes.renaming import update_names
 from orchestrator.core.states import AttemptState, Desired
 from orchestrator.core.without_group import continues_from
 from workers.contract.messages import Outcome
@@ -30,7 +31,7 @@ def tend_snapshots(step: JobStep, nodes: Sequence[Node] | None, now: float) -> J
     if site and attempt.state is AttemptState.REMOVING and any(node.outdated for node in nodes or ()):
         site = None  # an older KeepStep cannot keep snapshots
     if site and site.is_kept and attempt.state is AttemptState.ENDED and nodes is not None:
-        site = _while_waiting(site, nodes, now)
+        site = _while_waiting(replace(site, nodes=update_names(site.nodes, nodes)), nodes, now)
         if site is None:
             job = replace(job, turn=replace(job.turn, site=None))
             text = f"the job has not run for {KEEP_S / 3600:g} h, so KeepStep freed its snapshots for other jobs; {continues_from(job)}"

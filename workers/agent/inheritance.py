@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
+import re
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -19,7 +21,7 @@ from workers.state.copies import drop_newer, keep_own
 from workers.state.inbox import read_backups
 from workers.state.parity_file import drop_parity
 from workers.system.private_files import is_own_folder, remove_own
-from workers.system.processes import end_group
+from workers.system.processes import CLUSTER_MARK, end_group
 
 
 @dataclass(frozen=True)
@@ -84,7 +86,12 @@ class Inheritance:
             label: _Label = read_rank_json(NodeFiles(folder).lineage(), _Label)
         except (OSError, ValueError):
             return None
-        return label.lineage if label.node_name == self._node_name else None
+        return label.lineage if _identify(label.node_name) == _identify(self._node_name) else None
+
+
+def _identify(node_name: str) -> str:
+    """The built-in cluster has its own shared memory, and its node local-1 takes the machine's name while others can join."""
+    return "local-1" if CLUSTER_MARK in os.environ and not re.fullmatch(r"local-\d+", node_name) else node_name
 
 
 def _has_snapshots(folder: Path, ranks: Sequence[int]) -> bool:

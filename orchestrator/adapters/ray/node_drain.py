@@ -13,15 +13,17 @@ import shutil
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
+
+import psutil
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.existing import Existing
 from workers.agent.parking import SnapshotParking
 from workers.contract.names import JOB
 from workers.system.background import start_thread
-from workers.system.processes import group_processes
+from workers.system.processes import AGENT_MARK, group_processes, read_variable
 from workers.system.shutdown_notices import TIMEOUT_S, ShutdownNotices
 
 DRAIN_SECONDS, DEFAULT_S = "KEEPSTEP_DRAIN_SECONDS", 300.0
@@ -65,16 +67,25 @@ def park_snapshots(parking: SnapshotParking, saved: set[str], may_go_on: Callabl
 
     ended_by = checked_at + RANKS_END_S
     for folder in parking.find_unsaved(saved):
-        while (is_in_use := bool(group_processes(folder.path.name))) and time.monotonic() < ended_by:
+        while (pids := group_processes(folder.path.name)) and time.monotonic() < ended_by:
             time.sleep(POLL_S)
-        if is_in_use:  # by another worker of this machine
-            continue
         job = name_jobs([folder.key])
+        if any(map(_has_worker, pids)):
+            say(f"the snapshots of {job} are not copied, because another worker of this machine uses them")
+            continue
         say(f"copying the snapshots of {job} to this node's disk, because storage may lack them")
         try:
             parking.park(folder, check_time)
         except OSError as error:
             say(f"warning: the snapshots of {job} were not copied: {error}. If this machine reboots now, the job may repeat steps")
+
+
+def _has_worker(pid: int) -> bool:
+    """Return whether a job's process belongs to a node that still runs. Its mark proves nothing: it may be a leftover, or forged."""
+    with suppress(psutil.Error, ValueError, OverflowError):
+        agent = psutil.Process(int(read_variable(pid, AGENT_MARK) or ""))
+        return any(above.name() == "raylet" and above.uids().real == os.getuid() for above in agent.parents())
+    return False
 
 
 @contextmanager
@@ -107,9 +118,14 @@ class NodeDrain:
         """Return when the node may stop, or when waiting longer cannot help."""
         watch = start_thread(self._watch)  # calls to a head that is gone may never return
         problem = None
-        while problem is None and not self._is_over.wait(POLL_S):
-            problem = f"the drain failed: {watch.exception()!r}" if watch.done() else self._find_obstacle()
-        self._is_over.set()
+        try:
+            while problem is None and not self._is_over.wait(POLL_S):
+                problem = f"the drain failed: {watch.exception()!r}" if watch.done() else self._find_obstacle()
+        finally:
+            self._is_over.set()
+            self._warn_if_needed(problem or "it was interrupted")
+
+    def _warn_if_needed(self, problem: str) -> None:
         if self._awaited is None:
             self._say(f"warning: this node stops without a drain, because {problem}")
         elif self._awaited:

@@ -42,6 +42,15 @@ def _find_beside_head(records: Mapping[str, NodeRecord]) -> list[str]:
     return [max(beside, key=lambda record: (record.reachable, record.seen_since)).name] if beside else []
 
 
+def update_names(names: tuple[str, ...], nodes: Sequence[Node]) -> tuple[str, ...]:
+    """Replace local-1 with the name that it has got since the cluster opened."""
+    if BUILT_IN not in names or any(node.name == BUILT_IN for node in nodes):
+        return names
+    heads = {node.address for node in nodes if node.head} - {LOOPBACK}
+    present = next((node.name for node in nodes if node.address in heads and not node.is_server and node.name not in names), BUILT_IN)
+    return tuple(present if name == BUILT_IN else name for name in names)
+
+
 def inherit(name: str, former: Sequence[NodeRecord]) -> NodeRecord:
     """Return the unsaved record that continues the ``former`` ones under a new name."""
     return replace(

@@ -113,3 +113,10 @@ def test_nodes_that_are_back_get_more_time_for_their_checks(waited_s: float, end
     jobs = (owner(replace(KEPT, waits_since=NOW - waited_s)),)
     world = World(jobs, {ID: LOST}, {}, rejoined("abcd"), in_check=frozenset({"new-c", "new-d"}))
     assert plan(world, NOW, ROOTS).steps[-1].job.message.endswith(ending)
+
+
+def test_a_job_returns_to_the_first_machine_under_its_new_name() -> None:
+    first = replace(node("z"), address="10.9.9.9")
+    nodes = (*rejoined("abc"), first, replace(first, id="head", name="head", head=True, cpus=0))
+    step = tend_snapshots(JobStep(owner(replace(KEPT, nodes=("local-1", "c"))), LOST), nodes, NOW)
+    assert plan(World((step.job,), {ID: LOST}, {}, nodes), NOW, ROOTS).steps[-1].job.message.endswith("on z, c")

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.ray.node_drain import putting_back
+from orchestrator.adapters.ray.node_drain import park_snapshots, putting_back
 from tests.users import needs_root
 from workers.agent.inheritance import Inheritance
 from workers.agent.parking import SnapshotParking
+from workers.system.processes import AGENT_MARK, CLUSTER_MARK, MARK
 from workers.system.unix_users import of_user
 
 KEY, USER = "job-abcdefghijkl.1", 61234
@@ -94,3 +96,24 @@ def test_another_users_folder_of_the_same_name_displaces_nothing(shm: Path, tmp_
     for parked in sorted(parking.list_parked(), key=lambda one: one.uid, reverse=True):
         parking.put_back(parked)
     assert (folder / "copies-7" / "state").read_text() == "weights"
+
+
+@pytest.mark.parametrize(("parent", "parked"), [("sh", 1), ("raylet", 0)])
+def test_only_a_living_node_prevents_the_copy(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, parent: str, parked: int) -> None:
+    monkeypatch.setattr("orchestrator.adapters.ray.node_drain.RANKS_END_S", 0)
+    folder = keep(shm, os.geteuid()).rename(shm / f"{KEY}.0@{os.getpid()}")
+    parking, said = SnapshotParking("n0", shm, tmp_path), list[str]()
+    (tmp_path / parent).symlink_to("/bin/sh")
+    agent = f"{MARK}={folder.name} {AGENT_MARK}=$$ sh -c 'echo; read _'"
+    with subprocess.Popen([tmp_path / parent, "-c", 'sh -c "$0"; :', agent], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        park_snapshots(parking, set(), lambda: True, said.append)
+    assert (len(parking.list_parked()), len(said)) == (parked, 1)
+
+
+@pytest.mark.parametrize(("old", "new", "same"), [("local-1", "gpu7", True), ("gpu7", "local-1", True), ("local-2", "gpu7", False)])
+def test_the_first_machine_knows_its_old_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, old: str, new: str, same: bool) -> None:
+    monkeypatch.setenv(CLUSTER_MARK, "a cluster")
+    Inheritance(tmp_path, old).begin(1, 0, 0)
+    assert bool(Inheritance(tmp_path, new).lineage) == same
