@@ -25,7 +25,7 @@ from systems.system import SCRIPTS, START_LIMIT_S, Job, end_in_order, wait_for
 
 from api.cli.temporary_server import temporary_server
 from keepstep.client.client import Client
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_record, embedded_cluster
 from workers.system.processes import CLUSTER_MARK, read_variable
 
 JOBS_AT_ONCE = 3
@@ -128,7 +128,7 @@ def take_sample(folder: Path, done: int) -> Sample:
         "Ray's logs": Path(cluster.temp_dir).glob("ray/session_2*/logs/**/*"),
         "the server's logs": folder.glob("*.log*"),
         "database": folder.glob("*.db"),
-        "shared memory": embedded_cluster.shared_memory(cluster.id).rglob("*"),
+        "shared memory": cluster_record.shared_memory(cluster.id).rglob("*"),
     }
     return Sample(done, least, {name: describe_size(paths) for name, paths in files.items()})
 

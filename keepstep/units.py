@@ -1,8 +1,9 @@
-"""Formats durations and amounts, so that commands, pages and reports show the same figure for the same fact."""
+"""Formats durations, amounts and lists, so that commands, pages and reports show the same figure for the same fact."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 
 def format_duration(seconds: float | None) -> str:
@@ -30,6 +31,12 @@ def format_amount(amount: float) -> str:
     """Return money or GPU hours with two decimals, or with up to six so that a small amount keeps two digits."""
     decimals = min(6, 1 - math.floor(math.log10(amount))) if 0 < amount < 0.1 else 2
     return f"{amount:,.{decimals}f}"
+
+
+def format_names(names: Sequence[str], limit: int = 3) -> str:
+    """Return "a, b, c and 2 more"."""
+    listed = ", ".join(names[:limit])
+    return f"{listed} and {len(names) - limit} more" if len(names) > limit else listed
 
 
 def _join_units(count: int, per_large: int, large: str, small: str) -> str:

@@ -218,7 +218,7 @@ def _outwait_ranks(store: SqlStore, say: Callable[[str], None]) -> None:
 
 def replace_old_cluster(settings: Settings, say: Callable[[str], None]) -> None:
     """End an embedded cluster that has another version or address than this server needs. Raises SettingsError, Unavailable."""
-    from orchestrator.adapters.ray import embedded_cluster
+    from orchestrator.adapters.ray import cluster_record, embedded_cluster
     from orchestrator.adapters.ray.cluster_network import resolve_host
 
     if (joined_at := remembered.load_host(settings.state_dir)) not in ("", settings.cluster_host):
@@ -229,7 +229,7 @@ def replace_old_cluster(settings: Settings, say: Callable[[str], None]) -> None:
     address = resolve_host(settings.cluster_host) if settings.cluster_host else ""
     if (cluster := embedded_cluster.find(settings.state_dir)) is None:
         return
-    if cluster.version != embedded_cluster.own_version():
+    if cluster.version != cluster_record.own_version():
         save_and_end_cluster(settings, "runs another version of KeepStep", say, "`keepstep down` of the old version")
     elif cluster.host != address:
         save_and_end_cluster(settings, f"must restart to listen at {settings.host}", say)

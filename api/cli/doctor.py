@@ -27,7 +27,7 @@ from keepstep.client.finding import TOKEN_FILE, record
 from keepstep.client.transport import trusted
 from keepstep.frameworks.registry import BASES, one_of
 from orchestrator import maintenance, state_folder
-from orchestrator.adapters.ray import embedded_cluster, tls
+from orchestrator.adapters.ray import cluster_record, embedded_cluster, tls
 from orchestrator.adapters.ray.cluster_network import resolve_host
 from orchestrator.adapters.ray.existing import check_reachable
 from orchestrator.adapters.ray.version_check import find_version_mismatch
@@ -138,7 +138,7 @@ def _cluster(settings: Settings) -> str:
         cluster = embedded_cluster.find(settings.state_dir)
         if cluster is None:
             return "no embedded cluster is running; `keepstep up` starts one"
-        if opened := [str(folder) for folder in embedded_cluster.folders(cluster) if folder.exists() and is_open(folder)]:
+        if opened := [str(folder) for folder in cluster_record.folders(cluster) if folder.exists() and is_open(folder)]:
             raise Problem(f"other users can open {', '.join(opened)}", f"run `chmod 700 {' '.join(opened)}`")
         if cluster.host:
             return f"embedded, open to other machines at {cluster.address}"

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from api.joining import membership
 from keepstep.client.errors import SettingsError
+from keepstep.units import format_names
 from orchestrator import maintenance
 from orchestrator.adapters.ray import embedded_cluster
 from orchestrator.adapters.ray.existing import check_reachable
@@ -20,7 +21,6 @@ from workers.health.admission import Finding, Problem, run_check
 from workers.health.inspector import examine_machine
 from workers.health.storage_proof import StorageUnusable, not_shared, require_writable
 
-NAMED = 3  # nodes in a row
 ROWS = 3  # for each check and outcome, and one more for all other nodes
 LOST = Finding("answer", False, "it has left the cluster", "start it again, or see `keepstep node get NODE` if it is gone for good")
 SHUT_DOWN = Finding("answer", True, "not checked, because it was shut down")
@@ -46,7 +46,7 @@ def examine_nodes(settings: Settings) -> list[Finding]:
         absent = find_absent(settings, {name for name, _ in found})
     except (Unavailable, SettingsError, OSError) as error:
         return [Finding("nodes", False, f"not checked: {error}", "run this beside a running server, with its user and its variables")]
-    return sum_up([*absent, *found])
+    return group_findings([*absent, *found])
 
 
 def find_absent(settings: Settings, present: Collection[str]) -> list[tuple[str, Finding]]:
@@ -55,7 +55,7 @@ def find_absent(settings: Settings, present: Collection[str]) -> list[tuple[str,
     return sorted((record.name, SHUT_DOWN if record.is_shut_down else LOST) for record in absent)
 
 
-def sum_up(found: Iterable[tuple[str, Finding]]) -> list[Finding]:
+def group_findings(found: Iterable[tuple[str, Finding]]) -> list[Finding]:
     """Merge the findings of nodes into a few rows for each check. Those that differ only in numbers share a row."""
     outcomes: dict[tuple[str, bool], dict[str, list[tuple[str, Finding]]]] = {}
     for node, finding in found:
@@ -71,7 +71,7 @@ def sum_up(found: Iterable[tuple[str, Finding]]) -> list[Finding]:
 
 def _as_row(group: Sequence[tuple[str, Finding]]) -> NodesFinding:
     names, first = tuple(dict.fromkeys(name for name, _ in group)), group[0][1]
-    listed = ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")
+    listed = format_names(names)
     example = "" if all(finding == first for _, finding in group) else f". On {names[0]}"
     return NodesFinding(f"node {first.name}", first.ok, f"{listed}{example}: {first.detail}", first.remedy, names)
 

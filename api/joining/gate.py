@@ -24,7 +24,7 @@ from api.joining.tokens import LIFETIME_S, JoinToken, compute_pin, parse_token
 from api.server import threads
 from api.server.answers.times import utc
 from keepstep.client.answers import Invitation
-from orchestrator.adapters.ray.embedded_cluster import Cluster
+from orchestrator.adapters.ray.cluster_record import Cluster
 from orchestrator.adapters.ray.existing import split_address
 from orchestrator.bootstrap import Control
 from orchestrator.core.access import FIRST_ADMIN, AuditEntry

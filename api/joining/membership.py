@@ -11,18 +11,12 @@ from pydantic import BaseModel, Field, ValidationError
 
 from api.joining.tokens import GET_A_NEW_LINE
 from keepstep.client.errors import SettingsError
+from orchestrator.adapters.ray.capacity import read_machine_id
 from orchestrator.adapters.ray.network_node import Machine
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import lock_file, replace_private
 
 FILE, LOCK = "membership.json", "node.lock"
-
-
-def _read_machine_id() -> str:
-    try:
-        return Path("/etc/machine-id").read_text().strip()
-    except OSError:
-        return ""
 
 
 class Membership(BaseModel):
@@ -34,7 +28,7 @@ class Membership(BaseModel):
     machine: Machine
     # Either may change at a boot: a cloud renames its hosts, and a machine without a disk gets a new id.
     host_name: str = Field(default_factory=socket.gethostname)
-    machine_id: str = Field(default_factory=_read_machine_id)
+    machine_id: str = Field(default_factory=read_machine_id)
 
     @property
     def ray_variables(self) -> dict[str, str]:
@@ -55,7 +49,7 @@ def load(state_dir: Path) -> Membership:
         raise SettingsError(f"this machine has not joined a cluster with the state folder {state_dir}; {GET_A_NEW_LINE}") from None
     except ValidationError:  # its text would show the token
         raise SettingsError(f"{state_dir / FILE} is damaged, so this machine must join again; {GET_A_NEW_LINE}") from None
-    if member.host_name != socket.gethostname() and member.machine_id != _read_machine_id():
+    if member.host_name != socket.gethostname() and member.machine_id != read_machine_id():
         raise SettingsError(
             f"{state_dir / FILE} belongs to the machine {member.host_name}. This one must join by itself, "
             f"with its own --state-dir if they share that folder; {GET_A_NEW_LINE}"

@@ -147,7 +147,7 @@ groups:
           summary: Node {{ $labels.node }} has left the cluster of {{ $labels.job }}.
           description: >-
             A node that was not cordoned has been gone for 15 minutes.
-            Check its power, network and Ray worker. If it is gone for good, run `keepstep node clear NODE -r REASON`.
+            Check its power, network, and service or pod. If it is gone for good, run `keepstep node clear NODE -r REASON`.
           runbook: docs/how-to/sick-nodes.md
 
       - alert: KeepStepCheckpointOld

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.ray import embedded_cluster, session
+from orchestrator.adapters.ray import cluster_record, embedded_cluster, session
 from tests.cluster.conftest import agent_of, kill, running, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -21,7 +21,7 @@ def test_a_job_outlives_full_memory_and_cleaned_folders(tmp_path: Path, monkeypa
         assert server.cluster_id() == cluster.id
         job = server.training(checkpoint={"every_steps": 20})
         job.wait_step(5, 120)
-        for folder in embedded_cluster.folders(cluster):
+        for folder in cluster_record.folders(cluster):
             shutil.rmtree(folder, ignore_errors=True)
         wait_for("the event", lambda: job.messages("FoldersCleaned"))
         step = job.get()["step"]

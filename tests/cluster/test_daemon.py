@@ -27,11 +27,11 @@ from tests.cluster.conftest import wait_for
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
-def _marked(cluster: embedded_cluster.Cluster) -> set[psutil.Process]:
+def _marked(cluster: cluster_record.Cluster) -> set[psutil.Process]:
     return cluster_processes.all_processes(cluster.id)
 
 
-def _one(cluster: embedded_cluster.Cluster, *signs: str) -> psutil.Process:
+def _one(cluster: cluster_record.Cluster, *signs: str) -> psutil.Process:
     (found,) = [process for process in _marked(cluster) if all(sign in _command(process) for sign in signs)]
     return found
 
@@ -44,8 +44,8 @@ def _command(process: psutil.Process) -> str:
         return ""
 
 
-def _traces(cluster: embedded_cluster.Cluster) -> list[object]:
-    folders = [Path(cluster.temp_dir), embedded_cluster.shared_memory(cluster.id), embedded_cluster.temporary_files(cluster.id)]
+def _traces(cluster: cluster_record.Cluster) -> list[object]:
+    folders = [Path(cluster.temp_dir), cluster_record.shared_memory(cluster.id), cluster_record.temporary_files(cluster.id)]
     return [*_marked(cluster), *(folder for folder in folders if folder.exists())]
 
 
@@ -58,7 +58,7 @@ def state_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="module")
-def cluster(state_dir: Path) -> Iterator[embedded_cluster.Cluster]:
+def cluster(state_dir: Path) -> Iterator[cluster_record.Cluster]:
     os.environ["RAY_ADDRESS"] = "127.0.0.1:1"  # a stale one of the caller must not matter
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3,4,5")  # a machine with fewer real GPUs would refuse
@@ -80,12 +80,12 @@ def _seen(state_dir: Path) -> Iterator[RayCluster]:
 
 
 @pytest.fixture(scope="module")
-def nodes(cluster: embedded_cluster.Cluster, state_dir: Path) -> Iterator[RayCluster]:
+def nodes(cluster: cluster_record.Cluster, state_dir: Path) -> Iterator[RayCluster]:
     with _seen(state_dir) as seen:
         yield seen
 
 
-def _ask(cluster: embedded_cluster.Cluster, program: str) -> Any:
+def _ask(cluster: cluster_record.Cluster, program: str) -> Any:
     """Run a Ray client in another process and return its variable ``answer``. It exits without waiting for Ray's threads."""
     before = "import json, os, sys\nfrom orchestrator.adapters.ray import session\n"
     before += f"session.connect({cluster.address!r}, {cluster.ray_variables})\nimport ray\n"
@@ -111,17 +111,17 @@ answer = ray.get(group.ready(), timeout=20) is not None
 """
 
 
-def test_free_is_what_ray_has_not_given_away(cluster: embedded_cluster.Cluster, nodes: RayCluster) -> None:
+def test_free_is_what_ray_has_not_given_away(cluster: cluster_record.Cluster, nodes: RayCluster) -> None:
     assert _ask(cluster, GROUP)
     assert sorted((node.free_cpus, node.free_gpus) for node in nodes.nodes() if not node.head) == [(1.0, 2.0), (4.0, 3.0)]
     _ask(cluster, 'answer = ray.util.remove_placement_group(ray.util.get_placement_group("some"))')
 
 
-def test_drivers_attach_to_the_head_so_that_a_lost_node_takes_none_along(cluster: embedded_cluster.Cluster, nodes: RayCluster) -> None:
+def test_drivers_attach_to_the_head_so_that_a_lost_node_takes_none_along(cluster: cluster_record.Cluster, nodes: RayCluster) -> None:
     assert _ask(cluster, "answer = ray.get_runtime_context().get_node_id()") == nodes.nodes()[0].id
 
 
-def test_it_is_found_again_and_not_started_twice(state_dir: Path, cluster: embedded_cluster.Cluster) -> None:
+def test_it_is_found_again_and_not_started_twice(state_dir: Path, cluster: cluster_record.Cluster) -> None:
     before = {process.pid for process in _marked(cluster)}
     assert embedded_cluster.find(state_dir) == cluster
     assert embedded_cluster.start(state_dir, nodes=1) == cluster
@@ -131,26 +131,26 @@ def test_it_is_found_again_and_not_started_twice(state_dir: Path, cluster: embed
             embedded_cluster.EmbeddedCluster(state_dir, **asked).open()
 
 
-def test_its_secret_is_the_owners_and_its_ports_are_the_machines(state_dir: Path, cluster: embedded_cluster.Cluster) -> None:
+def test_its_secret_is_the_owners_and_its_ports_are_the_machines(state_dir: Path, cluster: cluster_record.Cluster) -> None:
     assert (state_dir / "cluster.json").stat().st_mode & 0o777 == 0o600
     listening = [c for process in _marked(cluster) for c in process.net_connections("inet") if c.status == psutil.CONN_LISTEN]
     assert len(listening) > 5
     assert {c.laddr.ip.removeprefix("::ffff:") for c in listening} == {"127.0.0.1"}
 
 
-def test_its_processes_are_detached_from_the_servers_terminal(cluster: embedded_cluster.Cluster) -> None:
+def test_its_processes_are_detached_from_the_servers_terminal(cluster: cluster_record.Cluster) -> None:
     assert all(os.getsid(process.pid) != os.getsid(0) for process in _marked(cluster))
 
 
 # Deaf to SIGTERM, in a session of its own, and without a parent soon; the actor has made files in folders of the cluster too.
 DEAF_CHILD = """
 import subprocess
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_record
 
 @ray.remote(num_cpus=0)
 class Parent:
     def start(self):
-        for folder in (embedded_cluster.shared_memory, embedded_cluster.temporary_files):
+        for folder in (cluster_record.shared_memory, cluster_record.temporary_files):
             folder(os.environ["KEEPSTEP_CLUSTER"]).joinpath("left").touch()
         child = "import signal, time; signal.signal(15, signal.SIG_IGN); time.sleep(1000)"
         return subprocess.Popen([sys.executable, "-c", child], start_new_session=True).pid
@@ -160,7 +160,7 @@ answer = ray.get(Parent.options(lifetime="detached", name="parent").remote().sta
 
 
 def test_two_live_side_by_side_and_one_goes_with_all_that_it_started_and_alone(
-    cluster: embedded_cluster.Cluster, nodes: RayCluster, state_dir: Path, tmp_path: Path
+    cluster: cluster_record.Cluster, nodes: RayCluster, state_dir: Path, tmp_path: Path
 ) -> None:
     other = embedded_cluster.start(tmp_path, nodes=1)
     try:
@@ -181,7 +181,7 @@ def test_two_live_side_by_side_and_one_goes_with_all_that_it_started_and_alone(
     assert not embedded_cluster.stop(tmp_path)
 
 
-def test_a_control_service_that_is_silent_is_unavailable_until_it_speaks(cluster: embedded_cluster.Cluster, nodes: RayCluster) -> None:
+def test_a_control_service_that_is_silent_is_unavailable_until_it_speaks(cluster: cluster_record.Cluster, nodes: RayCluster) -> None:
     gcs = _one(cluster, "gcs_server")
     gcs.suspend()
     try:
@@ -199,7 +199,7 @@ def test_an_address_without_a_listener_is_unavailable_at_once(monkeypatch: pytes
 
 
 def test_its_workers_import_nothing_from_the_current_folder_of_a_driver(
-    cluster: embedded_cluster.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: cluster_record.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     path, folder = _ask(cluster, "answer = ray.get(ray.remote(lambda: (sys.path, os.getcwd())).remote(), timeout=30)")
@@ -207,7 +207,7 @@ def test_its_workers_import_nothing_from_the_current_folder_of_a_driver(
     assert folder == "/"
 
 
-def test_a_lost_node_stays_in_view(cluster: embedded_cluster.Cluster, nodes: RayCluster) -> None:
+def test_a_lost_node_stays_in_view(cluster: cluster_record.Cluster, nodes: RayCluster) -> None:
     nodes.nodes()
     _one(cluster, "/raylet ", "raylet-2 ").kill()
     wait_for("Ray notices it", lambda: any(node.state != NodeState.READY for node in nodes.nodes()))

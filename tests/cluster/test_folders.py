@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from orchestrator.adapters.ray import cluster_processes, embedded_cluster
+from orchestrator.adapters.ray import cluster_processes, cluster_record
 from tests.cluster.conftest import SCRIPTS, Server, wait_for
 from tests.users import open_to_nobody
 from workers.system.private_files import OTHERS, is_open
@@ -25,7 +25,7 @@ def below(root: Path) -> set[Path]:
     return {root, *(Path(folder, name) for folder, folders, files in os.walk(root) for name in (*folders, *files))}
 
 
-def in_use(cluster: embedded_cluster.Cluster) -> set[Path]:
+def in_use(cluster: cluster_record.Cluster) -> set[Path]:
     """Files, sockets and current folders of its processes in places where all users can write."""
     found = set()
     for process in cluster_processes.all_processes(cluster.id):
@@ -50,9 +50,9 @@ def test_another_user_can_neither_read_nor_write_what_a_running_cluster_has(serv
     job = server.submit(files, resources=resources, checkpoint={"every_steps": 20, "snapshot_every_steps": 1})
     server.start_monitor("local-1")
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
-    cluster = embedded_cluster.Cluster(**json.loads((server.state_dir / "cluster.json").read_text()))
+    cluster = cluster_record.Cluster(**json.loads((server.state_dir / "cluster.json").read_text()))
     used = in_use(cluster)
-    own = (server.state_dir, *server.state_dir.iterdir(), *embedded_cluster.folders(cluster))  # pytest's folder would hide the first ones
+    own = (server.state_dir, *server.state_dir.iterdir(), *cluster_record.folders(cluster))  # pytest's folder would hide the first ones
     paths = {path for root in own for path in below(root)} | used
     paths -= {path for path in below(server.state_dir / "cache") if path.is_symlink()}  # runtimes link to Python and to our code
     reached = {path for path in paths if opened(path)} | set(open_to_nobody(paths) if os.geteuid() == 0 else ())

@@ -21,7 +21,7 @@ import httpx
 import psutil
 import pytest
 
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_processes, embedded_cluster
 from tests.cluster.conftest import SCRIPTS, Job, Server, running, wait_for
 from tests.cluster.inspecting import ray_view
 from workers.system.processes import clean_up_groups
@@ -71,7 +71,7 @@ def assert_truthful(seen: list[tuple[float, dict[str, Any]]], lost_at: float, at
 def kill_head(server: Server) -> float:
     cluster = embedded_cluster.find(server.state_dir)
     assert cluster is not None
-    head = embedded_cluster.head(cluster)
+    head = cluster_processes.find_head(cluster)
     assert set(head) == {"gcs_server", "raylet"}
     for process in head.values():
         process.kill()

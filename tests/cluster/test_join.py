@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_processes, embedded_cluster
 from tests.cluster.conftest import AS_MODULE, Server, running, wait_for
 from tests.cluster.hosts import run
 
@@ -48,7 +48,7 @@ def on_second(tmp_path: Path) -> Iterator[list[str]]:
 def replace_head(server: Server, output: Path) -> None:
     cluster = embedded_cluster.find(server.state_dir)
     assert cluster is not None
-    embedded_cluster.head(cluster)["gcs_server"].kill()
+    cluster_processes.find_head(cluster)["gcs_server"].kill()
     wait_for("it has rejoined", lambda: output.read_text().count("has joined") == 2, 120)
     wait_for("the server sees the new cluster", lambda: "reconnected to the Ray" in (server.state_dir / "server.log").read_text())
 

@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 import pytest
 
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_record
 from tests.cluster.conftest import FINAL, Job, Server, agent_of, wait_for
 from tests.cluster.inspecting import ray_view
 from workers.system.processes import CLUSTER_MARK, MARK
@@ -34,7 +34,7 @@ def traces(cluster_id: str) -> list[str]:
             title = " ".join(process.cmdline())
             if environment.get(CLUSTER_MARK) == cluster_id and (MARK in environment or title.startswith(("ray::Agent", "ray::Coord"))):
                 found.append(f"process {process.pid}: {environment.get(MARK, '')} {title[:80]}")
-    for root in (embedded_cluster.shared_memory(cluster_id), embedded_cluster.temporary_files(cluster_id)):
+    for root in (cluster_record.shared_memory(cluster_id), cluster_record.temporary_files(cluster_id)):
         found += [str(path) for path in root.glob("*")]
     return found
 

@@ -12,7 +12,7 @@ import httpx
 import psutil
 import pytest
 
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_processes, embedded_cluster
 from tests.cluster.conftest import Job, Server, kill, running, wait_for
 from tests.machine_speed import stretch_by_load
 from tests.orchestrator.store.conftest import PostgresServer
@@ -139,7 +139,7 @@ def test_a_job_is_seen_and_recovers_while_rays_control_service_stands_still(own_
     job.wait_step(10)
     victim, cluster = job.pid(1), embedded_cluster.find(own_server.state_dir)
     assert cluster is not None
-    service = embedded_cluster.head(cluster)["gcs_server"]
+    service = cluster_processes.find_head(cluster)["gcs_server"]
     service.suspend()
     still_since = time.time()
     try:

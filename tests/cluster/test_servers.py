@@ -15,7 +15,7 @@ from typing import Any
 import httpx
 import pytest
 
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_record, embedded_cluster
 from tests.machine_speed import stretch_by_load
 from tests.orchestrator.store.conftest import PostgresServer
 
@@ -50,14 +50,14 @@ class Server:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[embedded_cluster.Cluster]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[cluster_record.Cluster]:
     state = tmp_path_factory.mktemp("cluster")
     yield embedded_cluster.start(state, nodes=1)
     embedded_cluster.stop(state)
 
 
 @pytest.fixture
-def environment(postgres: PostgresServer, cluster: embedded_cluster.Cluster, tmp_path: Path) -> dict[str, str]:
+def environment(postgres: PostgresServer, cluster: cluster_record.Cluster, tmp_path: Path) -> dict[str, str]:
     own = {name: value for name, value in os.environ.items() if not name.startswith(("KEEPSTEP_", "RAY_"))}
     return own | {
         "KEEPSTEP_DATABASE_URL": postgres.new_database(), "KEEPSTEP_RAY_ADDRESS": cluster.address, "KEEPSTEP_TOKEN": TOKEN,

@@ -18,7 +18,7 @@ import pytest
 
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_record, embedded_cluster
 from orchestrator.core.states import JobState
 from workers.system.processes import CLUSTER_MARK
 
@@ -109,7 +109,7 @@ def test_server_stops_and_comes_back_while_a_job_goes_on_and_down_leaves_nothing
     store.close()
     assert marked(cluster["id"]) == []
     assert not Path(cluster["temp_dir"]).exists()
-    assert not embedded_cluster.shared_memory(cluster["id"]).exists()
+    assert not cluster_record.shared_memory(cluster["id"]).exists()
     assert "nothing is running" in keepstep(environment, "down").stdout
 
 

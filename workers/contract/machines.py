@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+LOOPBACK = "127.0.0.1"  # the address of all nodes of a built-in cluster that no machine can join
+
 
 def group_by_machine(names: Sequence[str]) -> list[list[int]]:
     """Return the positions of each machine's nodes, the machine with the most first."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
-LOOPBACK = "127.0.0.1"
+from workers.contract.machines import LOOPBACK
 
 
 @lru_cache(maxsize=16)

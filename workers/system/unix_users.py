@@ -115,7 +115,7 @@ def device_groups(folder: Path = Path("/dev")) -> set[int]:
 def check_ray(name: str) -> None:
     """Raise CannotSwitch unless this process may switch to a user, and that would keep a job out of Ray."""
     if os.geteuid() != 0:
-        raise CannotSwitch(f"Ray does not run as root, so it cannot switch to {name}; start `keepstep head` and `keepstep worker` as root")
+        raise CannotSwitch(f"Ray does not run as root, so it cannot switch to {name}; start KeepStep as root on every node")
     if not is_token_required():
         raise CannotSwitch(f"Ray has no token, so {name} could run programs as root; set RAY_AUTH_MODE=token and {TOKEN} on all machines")
 

@@ -68,7 +68,7 @@ def judge_machine(gpus: Sequence[Gpu] | None, error: str, taken: bool) -> Iterat
         remedy = "check that `nvidia-smi` or `amd-smi` lists GPUs, that the driver suits torch, and that no *_VISIBLE_DEVICES hides them"
         yield Check("GPUs", "fail", f"PyTorch finds no GPU{': ' * bool(error)}{error}", remedy)
     elif taken:
-        remedy = "drain this node and stop its `keepstep worker`, or run `keepstep down`. Then try again"
+        remedy = "stop `keepstep join` or its service, or run `keepstep down`. Then try again"
         yield Check("GPUs", "fail", "a running Ray cluster may give this machine's GPUs to a job at any time", remedy)
     elif idle := [gpu.id for gpu in gpus if not gpu.in_use]:
         yield Check("GPUs", "pass", f"{len(idle)} of {len(gpus)} are idle: GPU {', '.join(idle)}")

@@ -31,7 +31,7 @@ def replace_membership(state_dir: Path, url: str, token: str, machine: Machine, 
 def install(state_dir: Path, variables: Mapping[str, str], say: Callable[[str], None]) -> str:
     """Install or update the service, and return the cluster's address once the node has joined. Raises SettingsError, Unavailable."""
     head = membership.load(state_dir).head
-    unit = units.render_node(systemd.PROGRAM, node_drain.read_limit(), systemd.list_mounts())
+    unit = units.render_node(systemd.PROGRAM, node_drain.read_drain_seconds(), systemd.list_mounts())
     systemd.stop(units.NODE, say)
     membership.require_no_node(state_dir)
     say(f"starting {units.NODE}, which waits for the cluster at {head} ...")

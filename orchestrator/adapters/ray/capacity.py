@@ -31,7 +31,7 @@ def usable_memory() -> int:
 
 def machine_name() -> str:
     """Return the host's name. A host without one of its own, such as "localhost", gets a name that survives reboots."""
-    return name_of_host(socket.gethostname()) or f"node-{hashlib.sha256(_machine_id()).hexdigest()[:8]}"
+    return name_of_host(socket.gethostname()) or f"node-{_hash_identity()}"
 
 
 def check_name(name: str) -> str:
@@ -41,9 +41,14 @@ def check_name(name: str) -> str:
     return name
 
 
-def _machine_id() -> bytes:
+def read_machine_id() -> str:
+    """Return systemd's id of this machine; empty if it has none."""
     try:
-        known = MACHINE_ID.read_bytes().strip()
+        return MACHINE_ID.read_text(errors="replace").strip()
     except OSError:
-        known = b""
-    return known or str(uuid.getnode()).encode()
+        return ""
+
+
+def _hash_identity() -> str:
+    identity = read_machine_id() or str(uuid.getnode())
+    return hashlib.sha256(identity.encode()).hexdigest()[:8]

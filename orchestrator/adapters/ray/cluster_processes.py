@@ -21,7 +21,7 @@ KILL_INTERVAL_S = 0.1
 HEAD = {"gcs_server": "", "raylet": "/sockets/raylet"}  # process name: end of an argument that only the head's process has
 
 
-def head(cluster: Cluster) -> dict[str, psutil.Process]:
+def find_head(cluster: Cluster) -> dict[str, psutil.Process]:
     """Return the running processes of the head, by name. The cluster is lost without its control service or this raylet."""
     found = {}
     for process in own_processes(cluster):

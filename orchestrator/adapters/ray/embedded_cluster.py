@@ -30,9 +30,9 @@ from orchestrator.adapters.ray.cluster_processes import (
     HEAD,
     all_processes,
     command_of,
+    find_head,
     find_raylets,
     guard_holders,
-    head,
     hold_guards,
     is_running,
     kill_all,
@@ -64,21 +64,6 @@ from workers.system import memory_limits, ray_tls
 from workers.system.private_files import is_own_folder, make_private, remove_own
 from workers.system.processes import remove_home, sweep
 from workers.system.unix_users import of_other_users, remove_as
-
-__all__ = [
-    "Cluster",
-    "EmbeddedCluster",
-    "StartFailed",
-    "find",
-    "folders",
-    "head",
-    "own_version",
-    "shared_memory",
-    "start",
-    "stop",
-    "stop_and_park",
-    "temporary_files",
-]
 
 _log = logging.getLogger(__name__)
 TRIES = 3  # on a busy machine; within START_S seconds
@@ -148,7 +133,7 @@ def find(state_dir: Path) -> Cluster | None:
 
     This does not connect to it. A connection may fail because of the caller, and ``start`` kills a cluster that is not found here."""
     cluster = load_cluster(state_dir)
-    return cluster if cluster is not None and cluster.address and len(head(cluster)) == len(HEAD) else None
+    return cluster if cluster is not None and cluster.address and len(find_head(cluster)) == len(HEAD) else None
 
 
 class EmbeddedCluster:
@@ -186,7 +171,7 @@ class EmbeddedCluster:
                 )
         if self._labels not in (None, cluster.labels):
             raise SettingsError("local_labels: the running cluster has other labels; leave the setting out, or first run `keepstep down`")
-        self._nodes, self._gpus, self._head, self._raylets = cluster.nodes, cluster.gpus_per_node, head(cluster), find_raylets(cluster)
+        self._nodes, self._gpus, self._head, self._raylets = cluster.nodes, cluster.gpus_per_node, find_head(cluster), find_raylets(cluster)
         self.here = {} if cluster.host else folder_variables(cluster)
         if self._port_guards:
             hold_guards(cluster, self._port_guards)

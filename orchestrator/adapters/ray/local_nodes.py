@@ -18,8 +18,7 @@ from typing import Any
 from orchestrator.adapters.ray import node_processes, session_folder
 from orchestrator.adapters.ray.capacity import machine_name
 from orchestrator.adapters.ray.local_gpus import CUDA, HIP, equal_share, gpus_of_node, shortage, usable_gpus
-
-LOOPBACK = "127.0.0.1"
+from workers.contract.machines import LOOPBACK
 
 
 def main() -> None:

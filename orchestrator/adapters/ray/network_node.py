@@ -20,7 +20,7 @@ from typing import Any
 
 from orchestrator.adapters.ray import capacity, node_processes, tls
 from orchestrator.adapters.ray.existing import check_reachable
-from orchestrator.adapters.ray.node_drain import NodeDrain, park_snapshots, putting_back, read_limit
+from orchestrator.adapters.ray.node_drain import NodeDrain, park_snapshots, putting_back, read_drain_seconds
 from orchestrator.adapters.ray.session import ray_environment
 from orchestrator.adapters.ray.session_folder import SessionFolder
 from orchestrator.errors import Unavailable
@@ -79,7 +79,7 @@ def run(
     ``head``: host:port of the cluster to join; None: this node is the head of a new one, at ``port``. Raises Unavailable if the cluster
     cannot be reached, or if one of the node's processes ends.
     """
-    drain_s = read_limit()
+    drain_s = read_drain_seconds()
     if head is not None:
         check_reachable(head)
     for name, value in (ray_environment(None) | {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "5"}).items():

@@ -19,6 +19,7 @@ from typing import Any
 import psutil
 
 from keepstep.client.errors import SettingsError
+from keepstep.units import format_names
 from orchestrator.adapters.ray.existing import Existing
 from workers.agent.parking import SnapshotParking
 from workers.contract.names import JOB
@@ -32,11 +33,10 @@ CLEANUP_S = 3.0  # for a server to remove the groups that have ended, and for th
 SILENT_S = 45.0  # without an answer of the head; by then, Ray has given up on this node
 RANKS_END_S = 3.0  # after their raylet
 ASK_S = 5.0  # between questions whether a copy may go on; an answer may take seconds
-NAMED = 3  # jobs in a message
 _RESERVATION = re.compile(rf"({JOB}\.\d+)\.node\.\d+\.(\w+)")
 
 
-def read_limit() -> float:
+def read_drain_seconds() -> float:
     """Return the seconds that a drain may take. Raises SettingsError."""
     text = os.environ.get(DRAIN_SECONDS) or str(DEFAULT_S)
     try:
@@ -50,7 +50,7 @@ def read_limit() -> float:
 
 def name_jobs(group_keys: Iterable[str]) -> str:
     jobs = sorted({key.partition(".")[0] for key in group_keys})
-    return ", ".join(jobs[:NAMED]) + (f" and {len(jobs) - NAMED} more" if len(jobs) > NAMED else "")
+    return format_names(jobs)
 
 
 def park_snapshots(parking: SnapshotParking, saved: set[str], may_go_on: Callable[[], bool], say: Callable[[str], None]) -> None:

@@ -77,7 +77,7 @@ def _see(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None
     else:
         last = max(listed, key=lambda node: node.id == old.seen.id, default=None)
         why = "; ".join(last.conditions) if last else "Ray no longer lists it"
-        remedy = "Check its power and network, and start its Ray worker again."
+        remedy = "Check its power and network, and start its `keepstep join`, service or pod again."
         lost = ServerCondition.UNREACHABLE.condition(HealthAction.WARN, "NodeLost", "It left the cluster.", remedy, change.now, why)
         change.set_condition(ServerCondition.UNREACHABLE, lost)
 

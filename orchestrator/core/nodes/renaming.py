@@ -11,9 +11,9 @@ from dataclasses import replace
 from orchestrator.core.model import Node, NodeState
 from orchestrator.core.nodes.names import HEAD
 from orchestrator.core.nodes.records import NodeRecord
+from workers.contract.machines import LOOPBACK
 
 BUILT_IN = "local-1"
-LOOPBACK = "127.0.0.1"
 
 
 def find_former(records: Mapping[str, NodeRecord], nodes: Sequence[Node]) -> dict[str, tuple[NodeRecord, ...]]:

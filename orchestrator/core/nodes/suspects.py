@@ -166,7 +166,7 @@ def _flapping(record: NodeRecord, others: int, now: float) -> Condition | None:
     if losses < FLAPS:
         return None
     message = f"It was lost {losses} times within {FLAP_WINDOW_S / 60:g} minutes."
-    remedy = "Check its network link, its power and the log of its Ray worker."
+    remedy = "Check its network link, its power and the log of its `keepstep join`, service or pod."
     is_confirmed = len(record.losses) >= FLAPS or count_witnesses(reported) > 1
     return ServerCondition.FLAPPING.condition(_action(is_confirmed, others, KEEP_NODES), "RepeatedLosses", message, remedy, now)
 

@@ -43,7 +43,7 @@ def check(change: NodeChange, reason: str, busy: bool) -> None:
     """Ask for a check: under load if the node is cordoned and no job holds it (``busy``), else a quick one. Raises Refused."""
     record = change.record
     if not record.is_worker:
-        why = "it is not a worker" if record.reachable else "it is not in the cluster. Start its Ray worker first"
+        why = "it is not a worker" if record.reachable else "it is not in the cluster. Let it rejoin first"
         raise Refused("node_not_checkable", f"node {record.name} cannot be checked, because {why}")
     load = record.cordon is not None and not busy
     if record.pending_check is None or record.pending_check.level is CheckLevel.QUICK:

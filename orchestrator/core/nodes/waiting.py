@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import cache
 from itertools import islice
 
+from keepstep.units import format_names
 from orchestrator.core.model import Job, Node, NodeState, Wish, World
 from orchestrator.core.nodes.checks import awaits_first_check, jobs_wait
 from orchestrator.core.nodes.records import NodeRecord
@@ -17,7 +18,6 @@ from orchestrator.core.resources import Need, holds, need_per_node, room
 from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.states import Desired
 
-NAMED = 3  # nodes in a message
 NOT_SHARED = "left out, because the storage is not shared there, see `keepstep node list`"
 
 
@@ -103,5 +103,5 @@ def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Jo
 
 def _listed(nodes: Sequence[Node], state: str) -> str:
     machines = list(dict.fromkeys(node.name for node in nodes))
-    names = ", ".join(machines[:NAMED]) + (f" and {len(machines) - NAMED} more" if len(machines) > NAMED else "")
+    names = format_names(machines)
     return "" if not nodes else f"node {names} is {state}; " if len(machines) == 1 else f"nodes {names} are {state}; "

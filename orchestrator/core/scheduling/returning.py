@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from keepstep.reasons import Reason
+from keepstep.units import format_names
 from orchestrator.core.claims import SnapshotSite
 from orchestrator.core.model import Job, NodeState, Presence, World
 from orchestrator.core.resources import need_per_node
@@ -42,7 +43,7 @@ class Returning:
             away = [name for name, count in Counter(site.nodes).items() if len(set(self._ready[name]) - self._world.in_check) < count]
             limit_s = CHECKS_S if self._is_in_check(site) else self._choose_wait(job, site)
             if away and self._is_awaited(site, limit_s):
-                text = f"waiting up to {limit_s:.0f} s for these nodes, because they have its newest snapshots: {_list_names(away)}"
+                text = f"waiting up to {limit_s:.0f} s for these nodes, because they have its newest snapshots: {format_names(away, NAMED)}"
                 answers[job.id] = Waiting(Reason.WAITING_FOR_NODES, text)
         return answers
 
@@ -79,7 +80,7 @@ class Returning:
         others = (place for place in placement.nodes if place not in taken)
         nodes = tuple(replace(fixed.get(index) or next(others), index=index) for index in range(len(placement.nodes)))
         shared = sorted(self._keeping.intersection(place.name for place in nodes).difference(own))
-        remark = f"; the snapshots of a waiting job take some of the shared memory of {_list_names(shared)}"
+        remark = f"; the snapshots of a waiting job take some of the shared memory of {format_names(shared, NAMED)}"
         return Placement(nodes, remark if shared else "")
 
     def _choose_wait(self, job: Job, site: SnapshotSite) -> float:
@@ -100,7 +101,3 @@ class Returning:
 
     def _find_ids(self, names: Iterable[str]) -> set[str]:
         return {node_id for name, count in Counter(names).items() for node_id in self._ready[name][:count]}
-
-
-def _list_names(names: list[str]) -> str:
-    return ", ".join(names[:NAMED]) + (f" and {len(names) - NAMED} more" if len(names) > NAMED else "")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.ray import cluster_starter, embedded_cluster
+from orchestrator.adapters.ray import cluster_record, cluster_starter
 from orchestrator.adapters.ray.driver_client import ClusterAddress, Driver
 from orchestrator.errors import Unavailable
 from tests.api.conftest import Running
@@ -73,7 +73,7 @@ def test_the_process_that_speaks_to_ray(trapped: Path, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_program_that_starts_ray(tmp_path: Path) -> None:
     """It has nothing to start here."""
-    cluster = embedded_cluster.Cluster("aa11", "127.0.0.1:1", "t", str(lay_traps(tmp_path / "temporary")), 0)
+    cluster = cluster_record.Cluster("aa11", "127.0.0.1:1", "t", str(lay_traps(tmp_path / "temporary")), 0)
     with cluster_starter.begin_nodes(tmp_path, cluster, []) as starter:
         answer, _ = starter.communicate(timeout=60)
     assert (starter.returncode, json.loads(answer or "{}")) == (0, {"address": "127.0.0.1:1"}), (tmp_path / "cluster.log").read_text()

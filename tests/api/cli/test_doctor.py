@@ -206,7 +206,7 @@ sys.stdin.read()
 def test_a_thousand_nodes_take_a_few_rows() -> None:
     found = [(f"n{n}", Finding("clock", True, "fine")) for n in range(999)] + [("late", Finding("clock", False, "9 s off", "set it"))]
     found += [(f"n{n}", Finding("ports", False, "x" * (n % 50), "open them")) for n in range(1000)]
-    late, fine, *ports = node_doctor.sum_up(found)
+    late, fine, *ports = node_doctor.group_findings(found)
     assert (late.sentence, fine.detail) == ("late: 9 s off; set it", "n0, n1, n2 and 996 more: fine")
     assert [len(row.nodes) for row in ports] == [20, 20, 20, 940]
 

@@ -20,7 +20,7 @@ from orchestrator import maintenance, remembered
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.leases import SqlLeases
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.ray import cluster_processes, embedded_cluster
+from orchestrator.adapters.ray import cluster_processes, cluster_record, embedded_cluster
 from orchestrator.bootstrap import running
 from orchestrator.core.actions import JobStep
 from orchestrator.core.claims import SnapshotSite, Turn
@@ -71,11 +71,11 @@ def test_a_cluster_that_takes_no_connection_is_not_lost_as_long_as_its_head_runs
 @needs_root
 def test_processes_of_another_user_are_not_mistaken_for_the_head(tmp_path: Path) -> None:
     """The id of a cluster is in the names of its folders."""
-    cluster = embedded_cluster.Cluster(secrets.token_hex(8), "127.0.0.1:1", "t", str(tmp_path), 1)
+    cluster = cluster_record.Cluster(secrets.token_hex(8), "127.0.0.1:1", "t", str(tmp_path), 1)
     theirs = like_a_head(cluster.id, cwd="/", **AS_NOBODY)
     try:
         assert len(cluster_processes.all_processes(cluster.id)) == 2
-        assert embedded_cluster.head(cluster) == {}
+        assert cluster_processes.find_head(cluster) == {}
     finally:
         for process in theirs:
             process.kill()
@@ -119,7 +119,7 @@ def test_down_keeps_unsaved_snapshots(head: list[subprocess.Popen[bytes]], tmp_p
     settings, cluster_id = load(tmp_path), embedded_cluster.start(tmp_path).id
     left_running(settings, embedded_name(settings)).close()
     for job_id in (new_job().id, "job-savedalready"):
-        folder = embedded_cluster.shared_memory(cluster_id) / f"{job_id}.1.0@owner"
+        folder = cluster_record.shared_memory(cluster_id) / f"{job_id}.1.0@owner"
         folder.mkdir(parents=True)
         Inheritance(folder, "local-1").begin(1, 0, 0)
     if case == "no database":

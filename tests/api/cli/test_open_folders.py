@@ -10,7 +10,7 @@ import pytest
 
 from api.cli import doctor
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray import cluster_record, embedded_cluster
 from orchestrator.adapters.storage.access import close_storage
 from orchestrator.settings import load
 from orchestrator.state_folder import prepare_state_dir
@@ -130,7 +130,7 @@ def test_two_users_have_different_folders_on_one_machine() -> None:
 
 
 def test_an_open_folder_of_a_cluster_is_found(open_place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = embedded_cluster.Cluster("aa11", "127.0.0.1:1", "t", str(open_place), 1)
+    cluster = cluster_record.Cluster("aa11", "127.0.0.1:1", "t", str(open_place), 1)
     monkeypatch.setattr(embedded_cluster, "find", lambda _: cluster)
     assert found("cluster", tmp_path) == (f"other users can open {open_place}", f"run `chmod 700 {open_place}`")
     open_place.chmod(0o700)

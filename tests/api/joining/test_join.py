@@ -27,7 +27,7 @@ from api.server.app import create_app
 from api.server.own_certificate import with_own_certificate
 from api.server.serve import Server, _tls
 from keepstep.client.errors import ApiError, SettingsError
-from orchestrator.adapters.ray.embedded_cluster import Cluster
+from orchestrator.adapters.ray.cluster_record import Cluster
 from orchestrator.adapters.ray.network_node import Machine
 from orchestrator.core.model import Node, NodeState
 from orchestrator.errors import Refused

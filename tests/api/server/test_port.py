@@ -111,7 +111,7 @@ def starting(settings: Settings) -> Iterator[socket.socket]:
 
 @needs_root
 def test_the_port_is_closed_to_jobs_until_their_cluster_ends(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = embedded_cluster.Cluster(secrets.token_hex(8), "127.0.0.1:1", "t", str(settings.state_dir / "ray"), 1)
+    cluster = cluster_record.Cluster(secrets.token_hex(8), "127.0.0.1:1", "t", str(settings.state_dir / "ray"), 1)
     cluster_record.save_cluster(settings.state_dir, cluster)
     monkeypatch.setattr(embedded_cluster, "find", lambda _: cluster)
     with socket.create_server((settings.host, settings.port)) as older_release:

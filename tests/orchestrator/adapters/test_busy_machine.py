@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from api.cli.commands import server
-from orchestrator.adapters.ray import embedded_cluster, session
+from orchestrator.adapters.ray import cluster_record, cluster_starter, embedded_cluster, session
 from orchestrator.errors import Unavailable
 
 IDLE, BURNING = (0.1, 0.1, 0.1), (900.0, 900.0, 900.0)
@@ -22,10 +22,10 @@ def tries(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Ids of the clusters that were begun; none of them comes up before the third."""
     begun: list[str] = []
 
-    def launch(state_dir: Path, cluster: embedded_cluster.Cluster, numbers: range, limit_s: float) -> str:
+    def launch(state_dir: Path, cluster: cluster_record.Cluster, numbers: range, limit_s: float) -> str:
         begun.append(cluster.id)
         if len(begun) < 3:
-            raise embedded_cluster.StartFailed("Ray did not start: too slow")
+            raise cluster_starter.StartFailed("Ray did not start: too slow")
         return "127.0.0.1:1"
 
     monkeypatch.setattr(embedded_cluster, "launch", launch)
@@ -45,7 +45,7 @@ def test_a_busy_machine_gets_three_tries(tmp_path: Path, tries: list[str], monke
 
 def test_an_idle_machine_gets_one(tmp_path: Path, tries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     load(monkeypatch, IDLE)
-    with pytest.raises(embedded_cluster.StartFailed, match=r"too slow$"):
+    with pytest.raises(cluster_starter.StartFailed, match=r"too slow$"):
         embedded_cluster.start(tmp_path)
     assert len(tries) == 1
     assert list(tmp_path.iterdir()) == []
@@ -54,7 +54,7 @@ def test_an_idle_machine_gets_one(tmp_path: Path, tries: list[str], monkeypatch:
 def test_the_last_error_names_the_busy_machine(tmp_path: Path, tries: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     load(monkeypatch, BURNING)
     monkeypatch.setattr(embedded_cluster, "TRIES", 2)
-    with pytest.raises(embedded_cluster.StartFailed, match=r"too slow; this machine is busy \(load 900 on \d+ cores\): close other"):
+    with pytest.raises(cluster_starter.StartFailed, match=r"too slow; this machine is busy \(load 900 on \d+ cores\): close other"):
         embedded_cluster.start(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
