@@ -142,6 +142,23 @@ def test_only_workers_get_gpus_and_rdma() -> None:
     assert (check.returncode, "pods get 4 KiB" in check.stdout) == (1, True)
 
 
+def test_only_workers_get_the_runtime_class() -> None:
+    classes = {name: pod["spec"].get("runtimeClassName") for name, pod in pods("workers: {runtimeClass: nvidia}").items()}
+    assert classes == {"worker": "nvidia", "server": None, "database": None}
+
+
+def test_a_container_may_open_as_many_files_as_its_runtime_allows(tmp_path: Path) -> None:
+    for name, body in {"keepstep": "ulimit -n", "find": "", "chmod": ""}.items():  # as root, the last two would change this machine
+        (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
+        (tmp_path / name).chmod(0o755)
+    command = ["prlimit", "--nofile=256:1024", *containers()["ray"]["command"], "head"]
+    assert subprocess.check_output(command, env={"PATH": f"{tmp_path}:/usr/bin:/bin"}, text=True) == "1024\n"
+
+
+def test_kubernetes_expands_nothing_in_the_start_script() -> None:
+    assert re.findall(r"\$[$(]", " ".join(containers()["worker"]["command"])) == []
+
+
 def test_who_reaches_which_pod() -> None:
     selectors = {name: {"podSelector": {"matchLabels": pod["metadata"]["labels"]}} for name, pod in pods().items()}
     policies = {name.removeprefix("ks-"): each["spec"] for name, each in of_kind("NetworkPolicy", GUIDES_VALUES).items()}

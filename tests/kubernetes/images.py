@@ -10,6 +10,8 @@ import sys
 import tomllib
 from pathlib import Path
 
+import yaml
+
 from tests.kubernetes.tools import CACHE, DEB, ROOT, tool_environment
 
 DOCKERFILE = ROOT / "deploy/containers/Dockerfile"
@@ -20,7 +22,7 @@ REGISTRY = "localhost"
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 SERVER = f"{REGISTRY}/keepstep-server:{VERSION}"
 WORKER = f"{REGISTRY}/keepstep-worker:{VERSION}"
-POSTGRES = "docker.io/library/postgres:16.14-trixie"
+POSTGRES = yaml.safe_load((ROOT / "deploy/helm/keepstep/values.yaml").read_text())["database"]["image"]
 PYTHON = "docker.io/library/" + re.findall(r"^FROM (python:\S+)", DOCKERFILE.read_text(), re.MULTILINE)[0]
 PAUSE = "registry.k8s.io/pause:3.10"
 CLUSTER_IMAGES = (PAUSE, POSTGRES, SERVER, WORKER)

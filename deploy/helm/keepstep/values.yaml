@@ -18,6 +18,7 @@ workers:
   sharedMemoryGb: 8
   gpus: 0
   gpuResource: nvidia.com/gpu
+  runtimeClass: "" # such as nvidia, where that is not the default runtime
   rdmaResource: "" # of your device plugin, such as rdma/rdma_shared_device_a
   cacheGb: 20 # for the packages and inputs of jobs
   cacheClass: "" # a storage class; default: the machine's own disk
@@ -49,7 +50,7 @@ storage:
 database:
   url: "" # your own PostgreSQL, such as postgresql://keepstep@host/keepstep
   passwordSecret: "" # with its key `password`
-  image: postgres:16.14-trixie
+  image: docker.io/library/postgres:16.14-trixie
   class: ""
   size: 10Gi
   resources: {requests: {cpu: 250m}, limits: {memory: 1Gi}}

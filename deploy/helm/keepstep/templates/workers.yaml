@@ -25,6 +25,7 @@ spec:
   template:
     metadata: {labels: {{ $labels }}, annotations: {{ toJson .annotations }}}
     spec:
+      {{ with .runtimeClass }}runtimeClassName: {{ . }}{{ end }}
       nodeSelector: {{ toJson .nodeSelector }}
       tolerations: {{ toJson $tolerations }}
       {{- if .onePerMachine }}
