@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
+from api.cli.service import systemd, units
 from api.joining import membership
 from keepstep.client.errors import SettingsError
 from keepstep.units import format_names
@@ -83,6 +84,7 @@ def has_joined(settings: Settings) -> bool:
 def examine_member(settings: Settings) -> list[Finding]:
     """Check a machine that has joined a cluster. It has no login for the server. Raises SettingsError."""
     member = membership.load(settings.state_dir)
+    systemd.adopt_environment(units.NODE, settings.state_dir)  # such as the credentials of a bucket
     return [
         run_check("node", _check_running, settings),
         run_check("cluster", _check_head, member.head),

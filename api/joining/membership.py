@@ -11,12 +11,13 @@ from pydantic import BaseModel, Field, ValidationError
 
 from api.joining.tokens import GET_A_NEW_LINE
 from keepstep.client.errors import SettingsError
+from keepstep.client.finding import MEMBERSHIP_FILE
 from orchestrator.adapters.ray.capacity import read_machine_id
 from orchestrator.adapters.ray.network_node import Machine
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import lock_file, replace_private
 
-FILE, LOCK = "membership.json", "node.lock"
+FILE, LOCK = MEMBERSHIP_FILE, "node.lock"
 
 
 class Membership(BaseModel):

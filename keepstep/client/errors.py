@@ -53,8 +53,8 @@ class ServerDown(ClientError):
 
     _STATUS, _TITLE, _CODE = 503, "Not available now", "unavailable"
 
-    def __init__(self, what: str, nothing_listens: bool = True, after_s: float = 1.0) -> None:
-        super().__init__(f"{what}; {HOW_TO_START}" if nothing_listens else what)
+    def __init__(self, what: str, nothing_listens: bool = True, after_s: float = 1.0, remedy: str = HOW_TO_START) -> None:
+        super().__init__(f"{what}; {remedy}" if nothing_listens else what)
         self.what = what
         self.nothing_listens = nothing_listens
         self.after_s = after_s

@@ -20,6 +20,7 @@ from keepstep.client.errors import ServerDown, SettingsError
 
 TOKEN_FILE = "token"
 LOGIN_FILE = "login.json"
+MEMBERSHIP_FILE = "membership.json"
 THIS_MACHINE = "localhost"
 LOOPBACK = {THIS_MACHINE, "127.0.0.1", "::1"}
 PORTS = {"http": 80, "https": 443}
@@ -122,6 +123,9 @@ def find(state_dir: Path | str | None = None, address: str | None = None, token:
             f"KEEPSTEP_TOKEN: is not set; set it to the token of the server at {address}. The token in {folder} is for another server, "
             "so it is not sent there"
         )
+    if known is None and (folder / MEMBERSHIP_FILE).exists():
+        remedy = "run this command on the first machine, or sign in here with `keepstep login URL`"
+        raise ServerDown("this machine is a node, and has no login for its server", remedy=remedy)
     if known is None or not known.lives:
         raise ServerDown(f"no server runs on the state folder {folder}")
     token = token or known.token or stored_token(folder)

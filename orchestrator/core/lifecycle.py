@@ -133,7 +133,7 @@ def taken_down(job: Job, attempt: Attempt | None, now: float) -> JobStep | None:
     if attempt.state is not AttemptState.REMOVING:
         unsaved = "its newest state was not saved"
         d.attempt_is(AttemptState.REMOVING, outcome=Outcome.LOST, reason=str(Reason.TAKEN_DOWN), message=unsaved, ended_at=now)
-    parts = ("`keepstep down` stopped it until the next `keepstep up`", d.attempt.message, continues_from(job))
+    parts = ("`keepstep down` or a shutdown stopped it until the server is back", d.attempt.message, continues_from(job))
     d.job_is(JobState.RECOVERING, Reason.TAKEN_DOWN, "; ".join(filter(None, parts)))
     d.learn(saving=None)
     return d.step()
@@ -255,7 +255,7 @@ def _suspend(d: JobDecision, seen: ObservedGroup) -> bool:
     if d.job.is_paused_by_verification:
         wanted = WHY_PAUSED
     if (reason := _why_suspending(d)) is Reason.TAKEN_DOWN:
-        wanted = "`keepstep down` or an upgrade stops its cluster"
+        wanted = "`keepstep down`, a shutdown or an upgrade stops its cluster"
     d.learn_attempt(reason=str(reason))
     if reason is Reason.PREEMPTED:  # the job gets that reason once it is back in the queue
         wanted, reason = OVERSTAYED, Reason.SUSPEND_REQUESTED
@@ -461,7 +461,7 @@ def _settle(d: JobDecision) -> None:
     elif attempt.reason in REQUEUED:
         requeue(d)
     elif attempt.reason == Reason.TAKEN_DOWN:
-        d.job_is(JobState.PENDING, Reason.RESUMED, f"waiting for nodes after `keepstep down`; {continues_from(job)}")
+        d.job_is(JobState.PENDING, Reason.RESUMED, f"waiting for nodes after `keepstep down` or a shutdown; {continues_from(job)}")
     else:
         relaunch(d)
     turn = replace(d.job.turn, claim=None, trains_since=None, stays_until=None, held_since=None, unable_to_save=None)

@@ -19,6 +19,8 @@ import pytest
 from api.cli.commands.server import DOWN_SIGNAL, choose_exit_code
 from api.cli.service import units
 from api.cli.service.systemd import PROGRAM
+from api.joining import membership
+from orchestrator.adapters.ray.network_node import Machine
 from tests.cluster.conftest import KEEPSTEP, wait_for
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 
@@ -157,6 +159,17 @@ def test_a_failed_update_leaves_the_service_as_it_was(hosts: Hosts) -> None:
     hosts.run(1, "systemctl is-enabled keepstep-server && systemctl is-active keepstep-server")
     assert install("1 / 0", "moved", may_go_back=False).endswith('ODD="moved"\n')
     hosts.run(1, "! systemctl is-enabled keepstep-server && ! systemctl is-active keepstep-server")
+
+
+@NEEDS_HOSTS
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_doctor_on_a_node_opens_the_bucket_with_the_variables_of_its_service(hosts: Hosts) -> None:
+    member = membership.Membership(head="127.0.0.1:1", ray_token="t", storage="s3://bucket", machine=Machine(gpus=0))
+    membership.save(hosts.shared / "node", member)
+    (hosts.shared / "env").write_text(units.render_environment({"KEEPSTEP_STATE_DIR": "/srv/node", "AWS_PROFILE": "of-the-service"}))
+    hosts.run(1, f"install -D /srv/env {units.environment_path(units.NODE)}")
+    assert "of-the-service" in hosts.run(1, f"! env -i HOME=/var/root {KEEPSTEP} doctor --json --state-dir /srv/node 2>&1")
 
 
 def test_only_down_ends_the_service_with_success() -> None:

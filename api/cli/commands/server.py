@@ -25,7 +25,7 @@ from keepstep.cli.commands import show
 from keepstep.cli.commands.nodes import show_invitation
 from keepstep.cli.commands.options import AsJson, StateDir
 from keepstep.client.errors import SettingsError
-from keepstep.client.finding import record
+from keepstep.client.finding import LOGIN_FILE, record
 from orchestrator import remembered
 from orchestrator.roles import Role
 
@@ -147,7 +147,6 @@ def _serve(
                 show.line("Open that address in a browser, or run `keepstep open`, which also signs you in.")
             show.line(f"State folder: {chosen.state_dir}\nCtrl-C stops it; jobs keep running.")
             if invitation:
-                sys.stdout.flush()  # in a shared log, its remark must come after these lines
                 show_invitation(invitation)
             elif chosen.cluster_host:
                 show.line("To add a machine, run `keepstep node add`.")
@@ -278,7 +277,10 @@ def doctor(
         raise typer.Exit(run(as_json))
     from api.cli.doctor import examine_all
 
-    findings = examine_all(load_settings(state_dir))
+    chosen = load_settings(state_dir)
+    if (chosen.state_dir / LOGIN_FILE).exists() and not as_json:
+        show.remark("These checks do not use your login. If its server is on another machine, run `keepstep doctor` there.")
+    findings = examine_all(chosen)
     if as_json:
         show.items_as_json(asdict(finding) for finding in findings)
     else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -71,6 +72,7 @@ def add(
 
 
 def show_invitation(invitation: Invitation) -> None:
+    sys.stdout.flush()  # in a shared log, the remark must come right before its line
     show.remark(f"To add a machine, run this line there before {show.when(invitation['expires_at'])}. Keep it secret.")
     print(invitation["command"])  # not wrapped, so that it can be copied
 

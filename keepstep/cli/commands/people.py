@@ -46,6 +46,8 @@ def login(
     """
     if not (address := (server or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/")):
         raise BadInput("URL: is missing; run `keepstep login https://your-server`")
+    if server and "://" not in address:
+        raise BadInput(f"URL: must start with https:// or http://; try `keepstep login https://{address}`")
     if REMOTE_HTTP.match(address) and not as_json:
         show.remark("warning: with http://, your token crosses the network in clear. Ask your admin for an https:// address")
     secret = (secret or (typer.prompt("Token", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.readline())).strip()

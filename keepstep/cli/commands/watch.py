@@ -117,7 +117,9 @@ def incidents(job: JobRef, stacks: Stacks = False, as_json: AsJson = False, stat
         ],
         ("RANK", "LOST", "TOOK", "RESUME", "ACTION", "FROM", "MESSAGE", "CLASS"),
     )  # fmt: skip
-    if items and "MESSAGE" not in shown:
+    if not items:
+        show.remark("No incidents. `keepstep events JOB` also shows planned restarts, such as for a reboot.")
+    elif "MESSAGE" not in shown:
         print()
         show.line(f"Newest: {mark_source(items[-1]['message'])}")
         if len(items) > 1:

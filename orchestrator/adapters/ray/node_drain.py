@@ -130,7 +130,7 @@ class NodeDrain:
             self._say(f"warning: this node stops without a drain, because {problem}")
         elif self._awaited:
             jobs = name_jobs(self._awaited)
-            self._say(f"warning: {jobs} may repeat steps. This node stops before the state was saved or moved, because {problem}")
+            self._say(f"warning: {jobs} may repeat steps. This node stops with no proof that the state is safe, because {problem}")
 
     def _find_obstacle(self) -> str | None:
         now = time.monotonic()

@@ -18,7 +18,7 @@ from typer.testing import CliRunner
 from api.cli import doctor, node_doctor
 from api.joining import membership
 from keepstep.cli.main import app
-from keepstep.client.finding import ServerRecord
+from keepstep.client.finding import ServerRecord, store_login
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.nodes import SqlNodes
 from orchestrator.adapters.db.store import SqlStore
@@ -231,3 +231,9 @@ def test_a_node_that_was_shut_down_is_no_problem(settings: Settings) -> None:
         for listed in ([node("here"), node("lost"), node("off", shuts_down=True)], [node("here")]):
             store.save(plan_nodes(NodeWorld(store.records(), listed), time.time()), None)
     assert [(name, finding.ok) for name, finding in node_doctor.find_absent(settings, {"here"})] == [("lost", False), ("off", True)]
+
+
+@pytest.mark.slow
+def test_a_client_learns_that_its_server_was_not_checked(settings: Settings) -> None:
+    store_login(settings.state_dir, "https://10.0.0.1:8765", "t")
+    assert "do not use your login" in CliRunner().invoke(app, ["doctor", "--state-dir", str(settings.state_dir)]).stderr

@@ -49,6 +49,23 @@ def test_no_server(tmp_path: Path) -> None:
         assert stderr == f"error: no server runs on the state folder {tmp_path}; {how}\n"
 
 
+def test_a_node_is_not_told_to_start_a_second_server(tmp_path: Path) -> None:
+    (tmp_path / "membership.json").touch()
+    stderr = keepstep("ls", "--state-dir", str(tmp_path)).stderr
+    assert "on the first machine" in stderr
+    assert "keepstep up" not in stderr
+
+
+def test_a_login_without_a_scheme_gets_the_whole_url(tmp_path: Path) -> None:
+    done = keepstep("login", "10.0.0.1:8765", "--token", "t", "--state-dir", str(tmp_path))
+    assert "`keepstep login https://10.0.0.1:8765`" in done.stderr
+
+
+def test_no_incidents_is_no_error(server: Running) -> None:
+    done = keepstep("incidents", server.submit()["id"])
+    assert (done.returncode, done.stderr[:13]) == (0, "No incidents.")
+
+
 def test_a_wait_that_takes_too_long(server: Running) -> None:
     done = keepstep("wait", server.submit()["id"], "--timeout", "0", "--json")
     assert (done.returncode, json.loads(done.stderr)["code"]) == (4, "timed_out")
