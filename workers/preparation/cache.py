@@ -19,6 +19,7 @@ import stat
 import time
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent import futures
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -29,6 +30,7 @@ ROOT, LIMIT = "KEEPSTEP_NODE_CACHE", "KEEPSTEP_NODE_CACHE_GB"  # variables of th
 DEFAULT_GB = 100.0
 FREE_SHARE = 0.1  # of the disk; below this, unused folders go even within the limit
 LOCK_POLL_S = 0.01
+FLUSH_WAIT_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -58,6 +60,7 @@ class NodeCache:
 
     def __init__(self, root: Path, limit_bytes: float) -> None:
         self.root, self._limit = root, limit_bytes
+        self._flushes: set[futures.Future[None]] = set()
 
     @classmethod
     def of_this_node(cls) -> NodeCache:
@@ -120,7 +123,14 @@ class NodeCache:
                     self._write_mark(name, size)
             self.evict()
 
-        start_thread(settle)
+        flush = start_thread(settle)
+        self._flushes.add(flush)
+        flush.add_done_callback(self._flushes.discard)
+
+    def evict_all(self) -> None:
+        """Delete all folders that no job uses. Our own flushes hold their locks too, so wait for those first."""
+        futures.wait(self._flushes.copy(), FLUSH_WAIT_S)
+        self.evict(math.inf)
 
     def evict(self, needed_bytes: float = 0.0) -> None:
         """Delete incomplete folders, then the least recently used, until ``needed_bytes`` more would fit. Those in use stay."""

@@ -6,7 +6,6 @@ The work runs in a thread. It calls ``check`` often, so that it ends soon after 
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import select
 import shlex
@@ -152,7 +151,7 @@ class Preparation:
 
     def disk_full(self) -> CannotPrepare:
         """Delete all that no job uses, so that the next try may fit. Return the error for this one."""
-        self.cache.evict(math.inf)
+        self.cache.evict_all()
         return CannotPrepare(f"the disk of {self.cache.root} is full; free some space, or set {ROOT} on the node to a larger disk")
 
     def run(

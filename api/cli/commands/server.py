@@ -166,7 +166,7 @@ def _serve(
         raise typer.Exit(show.INTERRUPTED) from None
     finally:
         slow.cancel()
-    show.remark(GOODBYE[role])
+    show.remark("server stopped" if notify else GOODBYE[role])  # a service may stop the jobs next
     # Everything is closed. A normal exit waits for all threads, and a thread stuck on unresponsive storage never ends.
     logging.shutdown()
     os._exit(choose_exit_code(role is Role.UP and notify is not None, stopped_by))

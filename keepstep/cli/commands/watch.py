@@ -68,6 +68,8 @@ def logs(
         show.remark(f"no output found; {found['id']} is {found['state']}: {show.format_message(found) or found['reason']}")
     elif found["restarts"] and generation is None and found["state"] != "SUCCEEDED":
         show.remark(f"this job has restarted, so errors above may be old; see `keepstep incidents {found['id']}`")
+    if found["attempt"] > 1 and (generation, tail) == (None, None) and not preparation:
+        show.remark(f"this is only attempt {found['attempt']}; for earlier output, add `--generation N`, which counts from 0")
 
 
 def _in_local_time(chunks: Iterator[str]) -> Iterator[str]:

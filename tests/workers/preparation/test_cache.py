@@ -6,7 +6,7 @@ import multiprocessing
 import os
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -18,10 +18,16 @@ from workers.preparation.cache import Entry, NodeCache, set_writable
 MB = 1 << 20
 
 
+def run_to_end(work: Callable[[], None]) -> Future[None]:
+    done = Future[None]()
+    done.set_result(work())
+    return done
+
+
 @pytest.fixture
 def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> NodeCache:
     monkeypatch.setattr(module, "FREE_SHARE", 0.0)
-    monkeypatch.setattr(module, "start_thread", lambda settle: settle())
+    monkeypatch.setattr(module, "start_thread", run_to_end)
     monkeypatch.setattr(module, "_flush", lambda _: True)  # the whole disk would take seconds
     return NodeCache(tmp_path / "cache", 2.5 * MB)
 
@@ -50,6 +56,14 @@ def test_the_least_recently_used_goes_unless_it_is_in_use(cache: NodeCache) -> N
     use(cache, "c").close()
     assert names(cache) == {"held", "c"}
     assert cache.root.stat().st_mode & 0o077 == 0
+
+
+def test_a_full_disk_also_frees_a_folder_that_is_still_being_flushed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_flush", lambda _: time.sleep(0.2))
+    cache = NodeCache(tmp_path / "cache", 2.5 * MB)
+    use(cache, "downloads").close()
+    cache.evict_all()
+    assert names(cache) == set()
 
 
 def test_the_work_of_a_killed_process_is_done_again_or_removed(cache: NodeCache) -> None:
