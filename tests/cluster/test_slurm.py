@@ -136,4 +136,7 @@ def test_jobs_are_saved_before_the_time_limit(slurm: Slurm) -> None:
     wait_for("training goes on", lambda: len(slurm.steps()) > len(steps), 180)
     (slurm.hosts.shared / "enough").touch()
     wait_for("the allocation ends with its last job", lambda: slurm.state(allocation) == "COMPLETED", 120)
-    assert slurm.steps() == sorted(set(slurm.steps())), "each step was made once"
+    later = slurm.steps()[len(steps) :]
+    if later[0] == steps[-1]:  # the job repeats that step to verify its resume
+        del later[0]
+    assert steps + later == list(range(1, later[-1] + 1)), "each step was made once"
