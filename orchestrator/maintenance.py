@@ -92,7 +92,7 @@ def people(settings: Settings) -> tuple[list[Project], list[User]]:
 
 
 def list_workers(settings: Settings) -> list[NodeRecord]:
-    """Return the workers that the server lists, also lost ones. None if the database is not up to date. Raises like ``people``."""
+    """Return the workers that the server lists, also lost ones. Empty if the database is not up to date. Raises like ``people``."""
     from orchestrator.adapters.db.nodes import SqlNodes
     from orchestrator.core.nodes.observation import forgotten
 

@@ -64,7 +64,7 @@ class NodeService(OnBehalf):
         return [record for record in self._records(None) if _is_listed(record, now)]
 
     def head(self) -> NodeRecord | None:
-        """Return the saved record of Ray's head, which may be no node."""
+        """Return the saved record of Ray's head, even if lists of nodes leave it out."""
         return next((record for record in self._store.records().values() if record.seen.head and record.reachable), None)
 
     def stored_node(self, ref: str) -> NodeView:

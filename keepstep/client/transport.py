@@ -46,9 +46,8 @@ def trusted(address: str, certificate: str = "") -> ssl.SSLContext:
     if certificate:
         context.check_hostname = False
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        context.load_verify_locations(
-            cadata=Path(certificate).read_text("ascii", "ignore").partition(PEM_END)[0] + PEM_END
-        )  # without its issuers
+        chain = Path(certificate).read_text("ascii", "ignore")
+        context.load_verify_locations(cadata=chain.partition(PEM_END)[0] + PEM_END)  # without its issuers
         return context
     # Plain HTTP needs no certificates, which are slow to load.
     return context if address.startswith("http:") and urlsplit(address).hostname in LOOPBACK else httpx.create_ssl_context()
