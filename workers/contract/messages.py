@@ -120,7 +120,11 @@ class Vacate:
 
 @dataclass(frozen=True)
 class Grant:
-    """From the server: new ``nodes`` for a group, and by index the nodes that it should give up."""
+    """From the server: new ``nodes`` for a group, and by index the nodes that it should give up.
+
+    ``copy_holder``: where a job that trains on one node keeps a copy of its newest snapshot. Every grant repeats it, and None or another
+    place withdraws it. Each appointment takes a new index from the attempt's counter, also on the node of a spare. The holder has no
+    reservation. The coordinator creates and ends its agent, which is named like the others."""
 
     nodes: tuple[NodePlace, ...] = ()
     draining: frozenset[int] = frozenset()
@@ -128,11 +132,16 @@ class Grant:
     recalled: frozenset[int] = frozenset()  # only if they are still idle spares
     vacate: Vacate | None = None
     unwanted: int | None = None  # only if a spare takes its place, and that loses no work
+    copy_holder: NodePlace | None = None
 
 
 @dataclass(frozen=True)
 class NodeReport:
-    """For the server: which nodes a group holds, and how many more it wants."""
+    """For the server: which nodes a group holds, and how many more it wants.
+
+    A copy holder is in none of the sets of indexes, but ``next_index`` counts it. Older coordinators never set ``copy_bytes``, so they
+    get no holder. If a holder gives way or fails, the coordinator ends it and lists its node in ``failed_holders`` for a while. It never
+    uses that index again, though ``copy_holder`` still echoes it. Only ``SafeSteps.on_peers`` says whether the holder has a step."""
 
     held: frozenset[int]  # indexes; the group has released all others below ``next_index``
     next_index: int  # it has not heard of nodes from this index on
@@ -147,6 +156,10 @@ class NodeReport:
     refusal: str = ""  # why it keeps running instead
     lineup: frozenset[int] | None = None  # the nodes that train; None from coordinators of 0.2
     unwanted: int | None = None  # as in the last grant
+    copy_holder: NodePlace | None = None  # likewise
+    copy_bytes: Serial = 0  # of shared memory on a holder, for one step and the next. 0: it wants none, as in its first 20 s of training
+    failed_holders: frozenset[str] = frozenset()  # ids of nodes that were short of memory, or did not respond
+    needs_copy: bool = False  # the holder has the last good state. If it is withdrawn now, it stays until that is restored or saved
 
 
 @dataclass(frozen=True)
