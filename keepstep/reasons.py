@@ -104,7 +104,7 @@ class EventReason(StrEnum):
     COMPONENT_RESTARTED = "ComponentRestarted"  # an agent, the coordinator or the ranks' rendezvous store restarted
 
     # Changing nodes
-    NODES_CHANGING = "NodesChanging"  # a node is drained, granted or taken back, or ranks pause to move
+    NODES_CHANGING = "NodesChanging"  # a node is drained, granted or taken back, ranks pause to move, or the job's copy moves or ends
     PREEMPTING = "Preempting"  # other jobs make room for this one
     NODES_CHANGED = "NodesChanged"  # the job continues on other, fewer or more nodes. Or whether leaving a node has helped
     RESIZE_REFUSED = "ResizeRefused"  # the data position or the state fits only one size, so the job waits instead of shrinking

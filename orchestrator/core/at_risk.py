@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from keepstep.client.losses import steps_text
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.report import Source
+from orchestrator.core.claims import CopyObstacle, CopySite
 from orchestrator.core.model import Job, trains
 
 
@@ -35,8 +36,41 @@ def at_risk(job: Job) -> tuple[Loss, Loss] | None:
             steps, source = unsaved, Source.STORAGE if job.stored_step else Source.NONE
         return Loss(steps, steps / speed if speed else None, source)
 
-    of_node = loss(None if behind.shares_machine else behind.on_peers, Source.PEER)
+    lacks_copy = job.copy_site is not None and not job.has_copy
+    of_node = loss(None if behind.shares_machine or lacks_copy else behind.on_peers, Source.PEER)
     return loss(behind.in_memory, Source.MEMORY), replace(of_node, shares_machine=behind.shares_machine)
+
+
+def find_copy_holder(job: Job) -> str | None:
+    """Return the name of the node that has a copy of a training job's snapshot."""
+    site = job.copy_site
+    return site.holder.label if site and site.holder and job.has_copy and trains(job) else None
+
+
+def describe_copy(job: Job) -> str | None:
+    """Return where a job that trains on one node has its copy, or why it has none and what to do. Without the last period."""
+    report, site = job.protection.report, job.copy_site
+    if at_risk(job) is None or (report is not None and report.level is not ProtectionLevel.SNAPSHOTS):
+        return None
+    if site is None:
+        return "none yet. A job asks for one after 20 s of training with snapshots" if job.spec.resources.nodes == 1 else None
+    if site.holder is None:
+        return f"none. {explain_missing_copy(job, site)}"
+    if not job.has_copy:
+        return f"on its way to node {site.holder.label}. If it does not arrive, check the network between the nodes"
+    return f"on node {site.holder.label}, in {site.memory_gb:g} GiB of spare memory"
+
+
+def explain_missing_copy(job: Job, site: CopySite) -> str:
+    labeled = " with the job's node_labels" if job.spec.resources.node_labels else ""
+    size = f"{site.memory_gb:g} GiB"
+    return {
+        None: "KeepStep is looking for a node",
+        CopyObstacle.NO_NODE: f"No other machine{labeled} takes jobs. Add one, or write checkpoints more often",
+        CopyObstacle.NO_MEMORY: f"No other machine{labeled} has room for a copy of {size}. Add one, or lower memory_gb of other jobs",
+        CopyObstacle.FAILED: "The other nodes could not keep it, and KeepStep tries again later. Check their shared memory and network",
+        CopyObstacle.TOO_LARGE: f"It would take {size}, more than twice the job's memory. Raise resources.memory_gb",
+    }[site.obstacle]
 
 
 def describe_cost(job: Job) -> str | None:

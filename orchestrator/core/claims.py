@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from orchestrator.core.node_history import NodeHistory
-from workers.contract.messages import Incident
+from workers.contract.messages import Incident, NodePlace
 
 
 class Remedy(StrEnum):
@@ -57,6 +57,26 @@ class SnapshotSite:
         return self.waits_since is not None
 
 
+class CopyObstacle(StrEnum):
+    """Why a job has no copy holder."""
+
+    NO_NODE = "no_node"
+    NO_MEMORY = "no_memory"
+    FAILED = "failed"  # all nodes with enough memory have recently failed as its holder
+    TOO_LARGE = "too_large"
+
+
+@dataclass(frozen=True)
+class CopySite:
+    """Where a job on one node keeps a copy of its newest snapshot, or why it cannot. See ``copy_holders``."""
+
+    attempt: int
+    memory_gb: float
+    holder: NodePlace | None = None
+    is_acknowledged: bool = False  # until then, the job's reports are about the holder before
+    obstacle: CopyObstacle | None = None
+
+
 @dataclass(frozen=True)
 class Turn:
     """A job's state in the scheduler."""
@@ -75,6 +95,7 @@ class Turn:
     revision: int = 0  # counts the changes of its spec and secrets, so that a running group gets each
     node_history: NodeHistory = field(default_factory=NodeHistory)
     site: SnapshotSite | None = None
+    copy: CopySite | None = None
 
     @property
     def kept(self) -> SnapshotSite | None:

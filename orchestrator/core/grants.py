@@ -40,7 +40,8 @@ def grant_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, no
         step = _with_claim(_with_nodes(before, decided, now), decided, now)
         assert step.attempt is not None
         grant = _grant(step.attempt, report, nodes, world.sick)
-        grant = replace(grant, unwanted=find_unwanted(step.job, step.attempt, now))
+        copy_holder = site.holder if (site := step.job.copy_site) else None
+        grant = replace(grant, unwanted=find_unwanted(step.job, step.attempt, now), copy_holder=copy_holder)
         if job_id in evictions:
             grant = _evicted(grant, step.attempt, *evictions[job_id], now)
         if (held := hold(step.job, world.sets, world.rules.projects, now)) and can_vacate(before.job, world):
@@ -48,7 +49,7 @@ def grant_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, no
             grant = replace(grant, vacate=None if now < asks_again_at(step.job.turn) else Vacate(held.why, whole=True, urgent=True))
         if can_vacate(before.job, world) and (late := _before_deadline(step.job, step.attempt, report, nodes, now)) is not None:
             grant = replace(grant, vacate=late)
-        if grant != Grant(draining=report.draining, sick=report.sick, vacate=report.vacate, unwanted=report.unwanted):
+        if grant != _echoed_grant(report):
             step = replace(step, actions=(*step.actions, GrantNodes(group_spec(step.job, step.attempt, roots), grant)))
         granted[job_id] = step
     return granted
@@ -98,6 +99,10 @@ def _grant(attempt: Attempt, report: NodeReport, nodes: Mapping[str, Node], sick
         sick={place.index: sick[place.node_id] for place in attempt.nodes if place.node_id in sick},
         recalled=frozenset(index for index in report.idle if wishes.get(index) is Wish.CORDONED),
     )
+
+
+def _echoed_grant(report: NodeReport) -> Grant:
+    return Grant(draining=report.draining, sick=report.sick, vacate=report.vacate, unwanted=report.unwanted, copy_holder=report.copy_holder)
 
 
 def _evicted(grant: Grant, attempt: Attempt, eviction: Eviction, claimant: Job, now: float) -> Grant:

@@ -8,7 +8,7 @@ from typing import Literal
 
 from keepstep.reasons import CONTROL
 from orchestrator.core.absence import Absence
-from orchestrator.core.claims import Turn
+from orchestrator.core.claims import CopySite, Turn
 from orchestrator.core.cost_limits import CostLimit
 from orchestrator.core.ledger.periods import Meter, Waits
 from orchestrator.core.node_labels import GPU_TYPE, label
@@ -168,6 +168,18 @@ class Job:
         return self.turn.can_resume is True if self.spec.preemptible == "auto" else self.spec.preemptible
 
     @property
+    def copy_site(self) -> CopySite | None:
+        """None unless the newest attempt wants a copy on another node."""
+        site = self.turn.copy
+        return site if site and site.attempt == self.attempt else None
+
+    @property
+    def has_copy(self) -> bool:
+        """Whether its copy holder has a whole step."""
+        site, behind = self.copy_site, self.pace.behind
+        return site is not None and site.is_acknowledged and behind is not None and behind.on_peers is not None
+
+    @property
     def stored_step(self) -> int | None:
         """Step of the checkpoint from which the next attempt would continue."""
         return self.checkpoint_step if self.checkpoint_step is not None or self.origin is None else self.origin.step
@@ -213,7 +225,7 @@ class Attempt:
     message: str = ""
     started_at: float | None = None
     ended_at: float | None = None
-    nodes_added: int = 0  # after its start, as replacements and spares
+    nodes_added: int = 0  # after its start, as replacements, spares and copy holders
     meter: Meter | None = None
     intake: ReportIntake = ReportIntake()
 
@@ -345,6 +357,7 @@ class World:
     sick: dict[str, str] = field(default_factory=dict)  # id of a node that KeepStep drains -> its fault
     barred: dict[str, set[str]] = field(default_factory=dict)  # project -> ids of suspect nodes on which its jobs could not start
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
+    memory_percent: dict[str, float] = field(default_factory=dict)  # in use, by the name of each node whose monitor says so
     rules: Rules = field(default_factory=Rules)
     sets: dict[str, Job] = field(default_factory=dict)  # sweeps and studies that have not ended; they are not in ``jobs``
     parents: dict[str, Parent] = field(default_factory=dict)  # that ``jobs`` await

@@ -11,6 +11,7 @@ from dataclasses import replace
 from orchestrator.core import chains, lifecycle, without_group
 from orchestrator.core.actions import JobStep, Plan, RemoveGroup
 from orchestrator.core.claims import Remedy
+from orchestrator.core.copy_holders import assign_holders
 from orchestrator.core.grants import grant_nodes, with_claim_event
 from orchestrator.core.group_spec import Roots
 from orchestrator.core.holds import hold
@@ -46,6 +47,7 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False) -> P
             broken[job.id] = f"KeepStep cannot decide what to do with this job and leaves it alone: {type(error).__name__}: {error}"
     waiting = [step.job for step in steps.values() if waits(step.job) and not step.changed]
     decided = decide_queue(_after(world, steps, broken), waiting, now)
+    steps |= assign_holders(steps, world, decided.schedule.placed if decided.schedule else {}, now)
     steps |= _share_nodes(steps, world, decided, now, roots)
     broken |= _add_bookings(steps, world, now, book_all)
     owners = {job.id: job for job in world.jobs if job.id in orphaned}

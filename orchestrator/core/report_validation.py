@@ -114,6 +114,8 @@ class _ReportValidator:
         if report.nodes is not None and not self._fits_spec(report.nodes, report.phase):
             self._problems.append("its number of nodes does not fit the job's resources")
             report = replace(report, nodes=None)
+        if report.nodes is not None and report.nodes.copy_bytes and len(report.nodes.lineup or ()) != 1:
+            report = replace(report, nodes=replace(report.nodes, copy_bytes=0))  # ``copy_holders`` limits the size of the others
         if (first := report.first_restore) and (first.step < 0 or (first.newest_step is not None and first.newest_step < first.step)):
             self._problems.append("its first restore has impossible steps")
             report = replace(report, first_restore=None)

@@ -84,7 +84,8 @@ class NodePass:
         self._start_calls(records, busy)
         world = apply_cordons(world, records, now, monitored=self._monitors is not None, proofs=proofs)
         self._capacity.look(world, fence, now)
-        return replace(world, idle_gpus=self._usage.look(world, records, self._reports, fence, now))
+        used = {name: report.usage.memory_percent for name, report in self._reports.items() if report.usage.memory_percent}
+        return replace(world, memory_percent=used, idle_gpus=self._usage.look(world, records, self._reports, fence, now))
 
     def _read_reports(self, records: Mapping[str, NodeRecord], now: float) -> None:
         if self._monitors is None or abs(now - self._reports_at) < REPORTS_S:

@@ -25,7 +25,7 @@ from api.server.context import Cursor, Number, Ref, ServerContext
 from api.server.pagination import page_of
 from keepstep.client.losses import loss_text
 from orchestrator.core import job_warnings
-from orchestrator.core.at_risk import at_risk, describe_cost
+from orchestrator.core.at_risk import at_risk, describe_copy, describe_cost
 from orchestrator.core.failure_advice import advise_after_failure
 from orchestrator.core.model import Event, Job
 from orchestrator.core.spec_defaults import chosen_values
@@ -194,6 +194,7 @@ def _overview(
         gpu_chart=gpu_chart, chosen=chosen_values(job.spec, job.chosen),
         protection_cost=describe_cost(job),
         losses=[loss_text(loss.steps, loss.seconds, loss.source, loss.shares_machine) for loss in at_risk(job) or ()],
+        copy_message=describe_copy(job),
     )  # fmt: skip
 
 

@@ -11,7 +11,7 @@ from keepstep.client import answers
 from keepstep.protocol.report import StepTimes
 from keepstep.reasons import Reason
 from orchestrator.core import job_warnings
-from orchestrator.core.at_risk import Loss, at_risk, describe_cost
+from orchestrator.core.at_risk import Loss, at_risk, describe_copy, describe_cost, find_copy_holder
 from orchestrator.core.bottleneck import mean_step
 from orchestrator.core.cost_forecast import CostForecast, estimate_stop_time
 from orchestrator.core.estimates import estimated_start, steps_per_second
@@ -46,6 +46,7 @@ def job_answer(job: Job, warnings: Sequence[Event], folder: str, forecast: CostF
         warnings=[event_answer(warning) for warning in job_warnings.of_job(job, warnings)],
         unreachable_since=utc_or_none(job.unreachable_since), checkpoint_progress=_progress(job),
         rank_loss=rank_loss, node_loss=node_loss, cost_stop=_cost_stop(forecast), next_step=advise_after_failure(job),
+        copy_holder=find_copy_holder(job), copy_message=describe_copy(job),
         estimated_end_at=utc_or_none(estimate_stop_time(job, forecast, now)), estimated_start_at=utc_or_none(estimated_start(job, now)),
         chosen=chosen_values(job.spec, job.chosen), caveat=job.spec.caveat, message_source=job.message_source,
         protection=protection["protection"], protection_reason=protection["protection_reason"],

@@ -103,6 +103,7 @@ def _recovery(job: Job) -> Facts:
     if job.get("protection") != "none":  # else that line has the loss
         for name, loss in losses.items():
             yield name, loss and loss_text(loss["steps"], loss["seconds"], loss["source"], loss.get("shares_machine", False))
+    yield "snapshot copy", job.get("copy_message")
     yield "restarts", job["restarts"]
     left = {kind: max(0, budget["limit"] - budget["used"]) for kind, budget in job["budgets"].items() if budget["used"]}
     yield "restarts left", ", ".join(f"{count} for {kind}" for kind, count in left.items())

@@ -71,6 +71,7 @@ class RayGroups:
         begin, result = (_begin_here, _done_here) if here else (_begin_sweep, _swept)
         self._sweeps = {keep: Sweeps(partial(begin, keep), result) for keep in (False, True)}  # by whether snapshots stay
         self._placed: dict[str, set[str]] = {}  # group being removed: its nodes, because its placement groups are removed first
+        self._holding: dict[str, set[str]] = {}  # likewise: the nodes of its copy holders
         self._killed: dict[str, float] = {}  # group of which only killed processes are left: monotonic time since then
         self._answered: dict[tuple[str, int], Any] = {}  # group: its coordinator, if it responded last time
         self._awaited: dict[tuple[str, int], tuple[Any, int]] = {}  # group: pending call for its next news, number of the last news
@@ -244,6 +245,9 @@ class RayGroups:
 
     def _remove(self, key: str, fence: int, keep_snapshots: bool) -> bool:
         coordinator = _coordinator(key)
+        places = reserved(key)
+        self._placed.setdefault(key, set()).update(place.node_id for place in places)
+        self._holding.setdefault(key, set()).update(_find_copy_holders(key, places))  # first, because ``close`` ends them
         clean = False
         if coordinator is not None and _has_started(coordinator):
             with contextlib.suppress(ray.exceptions.RayError), _fenced():
@@ -251,8 +255,6 @@ class RayGroups:
                     clean = ray.get(coordinator.close.remote(fence=fence, keep_snapshots=keep_snapshots), timeout=CLOSE_S)
                 except TypeError:  # a coordinator of 0.2
                     clean = ray.get(coordinator.close.remote(fence=fence), timeout=CLOSE_S)
-        places = reserved(key)
-        self._placed.setdefault(key, set()).update(place.node_id for place in places)
         if coordinator is not None:
             ray.kill(coordinator)
         for actor in _agents(key):
@@ -266,6 +268,7 @@ class RayGroups:
                 self._orphans.removed(key)
                 self._killed.pop(key, None)
                 self._placed.pop(key, None)
+                self._holding.pop(key, None)
                 return True
             time.sleep(0.05)
         return False
@@ -277,7 +280,8 @@ class RayGroups:
         A later search for orphans removes what it leaves behind.
         """
         living = {node["NodeID"]: cleanup_site(node) for node in ray.nodes() if node["Alive"]}
-        left, late = self._sweeps[keep_snapshots].sweep(key, {living[node] for node in nodes & living.keys() or living}, SWEEP_S)
+        swept = (nodes & living.keys() or set(living)) | (self._holding.get(key, set()) & living.keys())
+        left, late = self._sweeps[keep_snapshots].sweep(key, {living[node] for node in swept}, SWEEP_S)
         killed = [f"processes {pids} on node {site} hang in the kernel after SIGKILL" for site, pids in left.items()]
         unknown = [f"node {site} did not end the group's processes within {SWEEP_S:g} s" for site in late]
         waited_s = time.monotonic() - self._killed.setdefault(key, time.monotonic()) if killed else 0.0
@@ -297,10 +301,16 @@ def _coordinator(key: str) -> Any | None:
     return _actor(coordinator_name(key))
 
 
-def _agents(key: str) -> list[Any]:
+def _agents(key: str, except_on: Sequence[NodePlace] = ()) -> list[Any]:
     """Return the living agents of the group."""
-    found = [_actor(name) for name in ray.util.list_named_actors() if name.startswith(f"{key}.agent.")]
+    skipped = {agent_name(key, place.index) for place in except_on}
+    found = [_actor(name) for name in ray.util.list_named_actors() if name.startswith(f"{key}.agent.") and name not in skipped]
     return [actor for actor in found if actor is not None]
+
+
+def _find_copy_holders(key: str, reservations: Sequence[NodePlace]) -> set[str]:
+    """Return the ids of the nodes where a group has an agent without a reservation."""
+    return {actors(agent._actor_id.hex()).get("Address", {}).get("NodeID", "") for agent in _agents(key, except_on=reservations)}
 
 
 def _is_ours(placement_group: str) -> bool:

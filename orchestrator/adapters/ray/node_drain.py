@@ -1,7 +1,7 @@
 """What a node's main process does after SIGTERM: it announces its shutdown, and waits until no job needs the node.
 
-The coordinators do the rest: see ``workers.policy.shutdowns``. A job needs a node while it has a reservation there and has not confirmed
-its end. All jobs need the head.
+The coordinators do the rest: see ``workers.policy.shutdowns``. A job needs a node while it has a reservation or a copy holder there, and
+has not confirmed its end. All jobs need the head.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ SILENT_S = 45.0  # without an answer of the head; by then, Ray has given up on t
 RANKS_END_S = 3.0  # after their raylet
 ASK_S = 5.0  # between questions whether a copy may go on; an answer may take seconds
 _RESERVATION = re.compile(rf"({JOB}\.\d+)\.node\.\d+\.(\w+)")
+_AGENT = re.compile(rf"({JOB}\.\d+)\.agent\.\d+")
 
 
 def read_drain_seconds() -> float:
@@ -183,6 +184,7 @@ class _Reservations:
         options = GcsClientOptions.create(node.gcs_address, None, allow_cluster_id_nil=True, fetch_cluster_id_if_nil=False)
         self._state._initialize_global_state(options)
         self._groups: dict[str, str] = {}  # by the id of the placement group
+        self._holders: dict[str, str] | None = None  # groups, by the id of the actor
 
     def list_groups(self) -> set[str]:
         from ray import PlacementGroupID
@@ -194,4 +196,12 @@ class _Reservations:
         names = {known: _RESERVATION.fullmatch(row["name"]) for known, row in table.items() if row and row["state"] != "REMOVED"}
         self._groups = {known: name[1] for known, name in names.items() if name and (self._node.head or name[2] == self._node.node_id)}
         self.has_seen_any |= bool(self._groups)
-        return set(self._groups.values())
+        return set(self._groups.values()) | (set() if self._node.head else self._list_copies())
+
+    def _list_copies(self) -> set[str]:
+        """Return the groups that have only an agent here. Their coordinators end it at once, unless it has their last good state."""
+        if self._holders is None:
+            rows = self._state.actor_table(None, actor_state_name="ALIVE").values()
+            names = {row["ActorID"]: _AGENT.fullmatch(row["Name"]) for row in rows if row["Address"]["NodeID"] == self._node.node_id}
+            self._holders = {actor: name[1] for actor, name in names.items() if name and name[1] not in self._groups.values()}
+        return {key for actor, key in self._holders.items() if self._state.actor_table(actor).get("State") == "ALIVE"}
