@@ -39,10 +39,20 @@ def cgroup_percent() -> float:
     return 100 * max(shares)
 
 
-def _of_machine() -> list[int]:
+def fullest_percent(shm: Path) -> float:
+    """Return how full the fullest of these is: the file system of ``shm``, the machine's memory, and the process's cgroups."""
+    shares = [0.0]
+    with contextlib.suppress(OSError, ZeroDivisionError):
+        usage = shutil.disk_usage(shm)
+        shares.append(usage.used / usage.total)
+    shares += [1 - available / total for available in _of_machine() for total in _of_machine("MemTotal")]
+    return max(100 * max(shares), cgroup_percent())
+
+
+def _of_machine(field: str = "MemAvailable") -> list[int]:
     with contextlib.suppress(OSError, ValueError):
         lines = dict(line.split(":", 1) for line in MEMINFO.read_text().splitlines())
-        return [int(lines["MemAvailable"].split()[0]) * 1024] if "MemAvailable" in lines else []
+        return [int(lines[field].split()[0]) * 1024] if field in lines else []
     return []
 
 

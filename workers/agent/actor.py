@@ -53,6 +53,7 @@ from workers.policy.actions import (
     DropSnapshots,
     PauseRanks,
     RestartRank,
+    SendCopies,
     StageCheckpoint,
     StopRanks,
     StoreOutputs,
@@ -312,6 +313,12 @@ class Agent(Supervisor):
             self._start_from(self.ranks.order)
             self.ranks.excuse_silence()
             self._changed()
+        return self.status()
+
+    @_handles(SendCopies)
+    async def send_copies(self, order: SendCopies) -> AgentStatus:
+        self.redundancy.send_copies(order.to)
+        self._changed()
         return self.status()
 
     @_handles(WriteShare)

@@ -1,20 +1,25 @@
-"""How a node keeps its ranks' state safe while they train: it runs each generation's rounds, and knows what a failure would cost."""
+"""How a node keeps its ranks' state safe while they train: it runs rounds, feeds a copy holder, and knows what a failure would cost."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from keepstep.protocol.round_files import RoundFiles
 from keepstep.reasons import EventReason
+from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import headers
 from workers.agent.ranks import Ranks
-from workers.contract.agent_messages import LaunchOrder
+from workers.contract.agent_messages import CopyStatus, LaunchOrder
 from workers.contract.messages import RankReport, SafeSteps
+from workers.state.copy_sender import CopySender
 from workers.state.inbox import Inbox
 from workers.state.parity import Parity
-from workers.state.rounds import Rounds, Seat
+from workers.state.rounds import Begin, Rounds, Seat
 
 RECEIVING_S = 1.0  # with short steps, the inbox lags behind the slots even while all is well
 
@@ -27,6 +32,11 @@ class Redundancy:
         self.rounds: Rounds | None = None
         self._has_parity = False
         self._restored: int | None = None  # until a newer step is safe
+        self._seat: Seat | None = None  # while a generation runs
+        self._holder: InboxAddress | None = None
+        self._sender: CopySender | None = None
+        self._copied_step = 0  # by the senders of earlier generations
+        self._snapshot_bytes = 0  # of all ranks
 
     def begin(self, order: LaunchOrder, restored: int, parity: Parity) -> None:
         """Call it before the ranks restore. ``restored``: the step in their slots, or 0. Raises OSError."""
@@ -34,15 +44,49 @@ class Redundancy:
         ranks, self._has_parity = self._ranks, bool(order.parity_group)
         self._restored = restored or None
         RoundFiles(ranks.shm).clear()
+        stripes = len(order.parity_group)
+        seat = self._seat = Seat(order.generation, restored, ranks.numbers, ranks.spec.world_size, order.parent, order.children, stripes)
         if ranks.spec.processes > 1:
-            stripes = len(order.parity_group)
-            seat = Seat(order.generation, restored, ranks.numbers, ranks.spec.world_size, order.parent, order.children, stripes)
             self.rounds = Rounds(ranks.shm, seat, parity if self._has_parity else None, ranks.finished_step, self._warn)
+        self._copied_step = self._copied_step if self._copied_step <= restored else 0
+        self._start_sender()
 
     def end(self) -> None:
         if self.rounds is not None:
             self.rounds.end()
-        self.rounds = self._restored = None
+        self._end_sender()
+        self.rounds = self._restored = self._seat = None
+
+    def send_copies(self, holder: InboxAddress | None) -> None:
+        if holder != self._holder:
+            self._end_sender()
+            self._holder, self._copied_step = holder, 0
+            self._start_sender()
+
+    def copy_status(self) -> CopyStatus:
+        return CopyStatus(bytes=self._snapshot_bytes, to=self._holder, problem=self._sender.problem if self._sender else None)
+
+    def _start_sender(self) -> None:
+        ranks, seat = self._ranks, self._seat
+        if seat and self._holder and len(ranks.spec.nodes) == 1:
+            overtaken = partial(asyncio.get_running_loop().call_soon_threadsafe, self._start_own_rounds, seat)
+            self._sender = CopySender(ranks.shm, seat, self._holder, lambda: self.rounds, ranks.finished_step, overtaken)
+
+    def _end_sender(self) -> None:
+        if self._sender is not None:
+            self._sender.end()
+        self._copied_step, self._sender = self._find_copied_step(), None
+
+    def _find_copied_step(self) -> int:
+        return max(self._copied_step, self._sender.step if self._sender else 0)
+
+    def _start_own_rounds(self, seat: Seat) -> None:
+        """A single process needs rounds only if it overwrites its snapshots faster than they are sent."""
+        if self.rounds is None and seat is self._seat:
+            with contextlib.suppress(OSError):
+                seat = replace(seat, restored=self.safe_steps().in_memory or 0)
+                self.rounds = Rounds(self._ranks.shm, seat, None, self._ranks.finished_step, self._warn)
+                self.rounds.begin(Begin(seat.generation))
 
     def has_outgrown_restore(self) -> bool:
         """Return True once, when a step after the restored one is safe. Then the snapshots of earlier lineups only fill the memory."""
@@ -61,13 +105,16 @@ class Redundancy:
     def reports(self) -> tuple[RankReport, ...]:
         """Return the ranks' reports. The first one also has the node's safe steps."""
         reports = self._ranks.reports()
+        if self._sender is not None:
+            self._sender.step_s = max((report.step_seconds or 0.0 for report in reports), default=0.0)
         return (replace(reports[0], safe=self.safe_steps()), *reports[1:]) if self._ranks.living else reports
 
     def safe_steps(self) -> SafeSteps:
         """Return what this node knows about the steps that a restart would find."""
         ranks, call = self._ranks, self.rounds.call if self.rounds else None
         finished = ranks.finished_step()
-        held = [[h.step for *_, h in headers(ranks.shm, [rank]) if h.complete] for rank in ranks.numbers]
+        held = [{h.step: h.end for *_, h in headers(ranks.shm, [rank]) if h.complete} for rank in ranks.numbers]
+        self._snapshot_bytes = sum(max(sizes.values(), default=0) for sizes in held)
         newest = min((max(steps, default=0) for steps in held), default=None)
         if call is None:
             return SafeSteps(finished, newest, self._received(max((min(steps, default=0) for steps in held), default=0)))
@@ -75,13 +122,13 @@ class Redundancy:
         def if_held(step: int) -> int:  # a newer step may have replaced it since we read the call
             return step if all(step in steps for steps in held) or (self.rounds and self.rounds.call != call) else 0
 
-        return SafeSteps(finished, if_held(call.verdict.agreed), if_held(call.protected) if self._has_parity else 0)
+        return SafeSteps(finished, if_held(call.verdict.agreed), if_held(call.protected) if self._has_parity else self._find_copied_step())
 
     def _received(self, oldest: int) -> int | None:
         """Return the newest step that the previous node's ranks have all sent here; 0 if it is older than this node's ``oldest``."""
         spec = self._ranks.spec
         if len(spec.nodes) < 2:
-            return 0
+            return self._find_copied_step()
         senders = spec.ranks_on(spec.neighbor(self._ranks.index, -1))
         arrivals = [self._inbox.newest(rank, self._ranks.generation) for rank in senders]
         return min((step if step >= oldest or time.monotonic() - at < RECEIVING_S else 0 for step, at in arrivals), default=None)

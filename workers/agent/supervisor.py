@@ -368,6 +368,7 @@ class Supervisor:
             copies=self.survey.copies,
             parity=self.survey.parity,
             sketches=self.survey.sketches,
+            copy=self.redundancy.copy_status(),
             lineage=self.inheritance.lineage,
             verdict=self.ranks.verdict(),
             replicas=self.survey.read_replicas(),

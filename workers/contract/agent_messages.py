@@ -195,6 +195,16 @@ class LossRise:
 
 
 @dataclass(frozen=True)
+class CopyStatus:
+    """One end of the copy of a job on one node. ``problem``: why the training node has given up, or why the holder gives way."""
+
+    step: int = 0  # from the holder: its newest whole one
+    bytes: int = 0  # from the training node: of one step of all ranks
+    to: InboxAddress | None = None  # from the training node: as in the last ``SendCopies``
+    problem: str | None = None
+
+
+@dataclass(frozen=True)
 class AgentStatus:
     """The state of a node. ``version`` grows with each change within an incarnation."""
 
@@ -225,6 +235,7 @@ class AgentStatus:
     copies: tuple[Copy, ...] = ()  # reported as long as ``holdings``
     parity: tuple[HeldParity, ...] = ()  # the same
     sketches: tuple[SketchHeader, ...] = ()  # the same
+    copy: CopyStatus = CopyStatus()
     lineage: Lineage | None = None
     verdict: MergedVerdict | None = None
     replicas: RankDigests = ()  # read after ``pinned``

@@ -141,7 +141,8 @@ class NodeReport:
 
     A copy holder is in none of the sets of indexes, but ``next_index`` counts it. Older coordinators never set ``copy_bytes``, so they
     get no holder. If a holder gives way or fails, the coordinator ends it and lists its node in ``failed_holders`` for a while. It never
-    uses that index again, though ``copy_holder`` still echoes it. Only ``SafeSteps.on_peers`` says whether the holder has a step."""
+    uses an index twice: it sets ``copy_bytes`` to 0 until a holder that it has ended for another reason is withdrawn.
+    Only ``SafeSteps.on_peers`` says whether the holder has a step."""
 
     held: frozenset[int]  # indexes; the group has released all others below ``next_index``
     next_index: int  # it has not heard of nodes from this index on

@@ -196,7 +196,8 @@ class Coordinator:
         )
 
     def _save_progress(self) -> SaveProgress | None:
-        return save_progress(self._observation().agents)
+        seen = self._observation()
+        return save_progress((*seen.agents, *seen.others))
 
     # agents
 
@@ -387,7 +388,7 @@ class Coordinator:
         """End all agents with their processes, and free their memory. Return whether all succeeded. The caller removes this actor."""
         self._follow_server(fence)
         self.agents.closed = True
-        left = await self.agents.call(Close(keep_snapshots), everyone=True)
+        left, _ = await asyncio.gather(self.agents.call(Close(keep_snapshots), everyone=True), self.agents.release_holders())
         await self.agents.leave()
         needs_root = self.spec.unix_user is not None  # to remove its cgroups
         return left.keys() >= node_report(self.group).held and not any(left.values()) and not needs_root

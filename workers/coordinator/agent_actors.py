@@ -1,19 +1,22 @@
 """The nodes of a group in Ray. Each has a reservation (a placement group of one bundle) and an agent (a named actor in that bundle).
 
 The server makes reservations, and the coordinator releases them one by one. Their names tell a restarted coordinator which nodes it has.
+A copy holder has only an agent.
 """
 
 from __future__ import annotations
 
 import contextlib
 import re
+from collections.abc import Collection
 from typing import Any
 
 import ray
-from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy, PlacementGroupSchedulingStrategy
 
 from workers.agent.actor import Agent
 from workers.agent.address import NodeGone, address_of
+from workers.agent.copy_holder import CopyHolder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.names import agent_name, reservation_name
@@ -61,6 +64,32 @@ def make_agent(pickled: Pickled[GroupSpec], place: NodePlace, secrets: Secrets) 
     }
     owner = ray.get_runtime_context().namespace
     return make_remote(Agent).options(**options).remote(pickled, place, address, adopts=True, secrets=secrets, owner=owner)
+
+
+def make_holder(pickled: Pickled[GroupSpec], place: NodePlace) -> Any:
+    """Return the agent of a copy holder. Create it if it does not exist. Raises NodeGone."""
+    options: dict[str, Any] = {
+        "name": agent_name(pickled.value.key, place.index),
+        "lifetime": "detached",
+        "get_if_exists": True,
+        "num_cpus": 0,
+        "max_restarts": 0,
+        "scheduling_strategy": NodeAffinitySchedulingStrategy(place.node_id, soft=False),
+    }
+    address, owner = address_of(place.node_id, LISTED_S), ray.get_runtime_context().namespace
+    return make_remote(CopyHolder).options(**options).remote(pickled, place, address, owner)
+
+
+def find_holders(key: str, known: Collection[int]) -> list[Any]:
+    """Return the group's agents besides the ``known`` ones, which have a reservation."""
+    prefix, others = agent_name(key, 0).removesuffix("0"), {agent_name(key, index) for index in known}
+    names = ray.util.list_named_actors() if ray.is_initialized() else []
+    return [ray.get_actor(name) for name in names if name.startswith(prefix) and name not in others]
+
+
+def kill_holder(key: str, place: NodePlace) -> None:
+    with contextlib.suppress(ValueError):
+        ray.kill(ray.get_actor(agent_name(key, place.index)))
 
 
 def release(key: str, place: NodePlace) -> None:

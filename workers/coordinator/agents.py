@@ -27,7 +27,7 @@ from workers.contract.orders import (
     Keep,
 )
 from workers.contract.secrets import Secrets
-from workers.coordinator.agent_actors import make_agent, release, reserved, sweep_machine
+from workers.coordinator.agent_actors import find_holders, kill_holder, make_agent, make_holder, release, reserved, sweep_machine
 from workers.coordinator.arguments import Pickled
 from workers.coordinator.clock_offsets import Offset, on_our_clock
 from workers.coordinator.shell import FIND_S, patience
@@ -45,6 +45,7 @@ POLL_S = 2.5  # an agent whose heartbeat is this late is missing
 RAY_TIMEOUT_S = 2.0  # for Ray to report on a node
 ORDER_S = 60.0
 CLOSE_S = 15.0  # for the agent of a retired node to clean up
+HOLDER_S = 0.5  # the same for a copy holder; then it is killed, and its node is swept
 RETURN_CHECK_S = 15.0  # between checks whether a lost machine is back
 
 State = Pickled[SavedGroup] | Stamp | None  # what an order carries
@@ -73,7 +74,13 @@ class Agents:
         self._saves: list[asyncio.Task[None]] = []
         self._sweepers: list[asyncio.Task[None]] = []
         self._offsets: dict[int, Offset] = {}  # clock offsets of the nodes
+        self._holders: set[int] = set()  # indexes of all copy holders so far
+        self._stand_ins: list[int] = []  # the one that hands over its copy
         self._add(spec.nodes)
+
+    def _make(self, index: int) -> Any:
+        place = self._places[index]
+        return make_holder(self._spec, place) if index in self._holders else make_agent(self._spec, place, self.secrets)
 
     def _add(self, places: Iterable[NodePlace]) -> None:
         for place in places:
@@ -98,12 +105,27 @@ class Agents:
                 for index in answers:  # or they would end themselves while we wait for the others
                     self._agents[index].follow.remote(0)
                 await asyncio.sleep(0.4 * self._heartbeat_s)
+        has_lost_state = len(answers) < len(self.seen) and not any(found.state for found in answers.values())
+        return answers | await self._find_holders() if has_lost_state else answers
+
+    async def _find_holders(self) -> dict[int, Found]:
+        """Ask the copy holder for the saved state, which is the only record of its place."""
+        answers: dict[int, Found] = {}
+        try:
+            for agent in await asyncio.to_thread(find_holders, self._key, set(self.seen)):
+                found: Found = await asyncio.wait_for(agent.follow.remote(0), FOLLOW_S)
+                place = found.state.group.roster.copy.holder if found.state else None
+                if place is not None and place.index == found.status.index:
+                    self._add([place])
+                    self._agents[place.index], answers[place.index] = agent, found
+        except Exception as error:
+            _log.warning("a copy holder does not respond: %s", error)
         return answers
 
     async def _find_agent(self, index: int) -> Found | None:
         """Return the agent's answer; None if it does not respond yet or its node is lost."""
         try:
-            self._agents[index] = await asyncio.to_thread(make_agent, self._spec, self._places[index], self.secrets)
+            self._agents[index] = await asyncio.to_thread(self._make, index)
             answer: Found = await asyncio.wait_for(self._agents[index].follow.remote(0), FOLLOW_S)
             return answer
         except NodeGone:
@@ -127,6 +149,8 @@ class Agents:
         if group.spec is not self._spec.value:
             self._spec = Pickled(group.spec)
         self._add(group.members)
+        self._holders |= group.roster.copy.indexes
+        self._stand_ins = [place.index for place in group.roster.leaving if place.index in self._holders]
         members = {place.index for place in group.members}
         for index in self._watchers.keys() - members:
             self._watchers.pop(index).cancel()
@@ -175,9 +199,9 @@ class Agents:
     async def _replace_agent(self, index: int) -> None:
         if self.closed:  # it ended on request
             return
-        had_one = self.seen[index].status is not None
+        had_one = self.seen[index].status is not None and index not in self._holders
         try:
-            self._agents[index] = await asyncio.to_thread(make_agent, self._spec, self._places[index], self.secrets)
+            self._agents[index] = await asyncio.to_thread(self._make, index)
             found = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
             if had_one:
                 self._say(
@@ -255,9 +279,11 @@ class Agents:
         return answer
 
     async def call(self, order: AgentOrder[Answer], everyone: bool = False, without: Collection[int] = ()) -> Mapping[int, Answer]:
-        """Send an order to the lineup, or to all agents. See ``call_each``."""
-        nodes = self._agents if everyone else self._spec.value.lineup
-        return await self.call_each({index: order for index in nodes if index not in without})
+        """Send an order to the lineup, or to all agents but copy holders. One stands in for an absent lineup. See ``call_each``."""
+        if everyone:
+            return await self.call_each({index: order for index in self._agents if index not in self._holders})
+        nodes = [index for index in self._spec.value.lineup if index not in without]
+        return await self.call_each(dict.fromkeys(nodes or self._stand_ins, order))
 
     async def call_each(self, orders: Mapping[int, AgentOrder[Answer]], state: State = None) -> Mapping[int, Answer]:
         """Send each node that has an agent its order, and return the answers by node. Raises the first error after all answered."""
@@ -292,16 +318,23 @@ class Agents:
 
     async def release(self, place: NodePlace) -> None:
         """Clean up a retired node and free its resources. Raises an error while it is cut off, so that it is not granted again yet."""
+        is_holder = place.index in self._holders
         try:
-            await asyncio.wait_for(self.call_one(place.index, Close()), CLOSE_S)
+            await asyncio.wait_for(self.call_one(place.index, Close()), HOLDER_S if is_holder else CLOSE_S)
             clean = True
         except Exception:
             clean = False
-        await asyncio.to_thread(release, self._key, place)
+        await asyncio.to_thread(kill_holder if is_holder else release, self._key, place)
         self._agents.pop(place.index, None)
         if not clean and not await self._sweep(place):
             self._sweepers.append(asyncio.create_task(self._sweep_when_back(place)))
         self.released.add(place.index)
+
+    async def release_holders(self) -> None:
+        """Release those that are left, without waiting for long. The search for orphans finds what this misses."""
+        places = [self._places[index] for index in self._holders - self.released if index in self._places]
+        with contextlib.suppress(Exception):
+            await asyncio.wait_for(asyncio.gather(*map(self.release, places)), 2 * HOLDER_S)
 
     async def _sweep(self, place: NodePlace) -> bool:
         """Clean up a node without its agent. Return False if its machine is gone."""
@@ -320,4 +353,5 @@ class Agents:
 
     async def leave(self) -> None:
         """End the agents' processes. Their ranks must have ended."""
-        await asyncio.gather(*(asyncio.wait_for(agent.leave.remote(), ORDER_S) for agent in self._agents.values()), return_exceptions=True)
+        agents = [agent for index, agent in self._agents.items() if index not in self._holders]
+        await asyncio.gather(*(asyncio.wait_for(agent.leave.remote(), ORDER_S) for agent in agents), return_exceptions=True)

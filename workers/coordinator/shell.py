@@ -16,6 +16,7 @@ from workers.contract.messages import STATE_LOST, TERM_NUMBERS, Grant, GroupPhas
 from workers.policy.accounting import timesheet
 from workers.policy.actions import Action, AllowRestore, Launch, Regroup, RestartRank, StopRanks
 from workers.policy.checkpoint_schedule import save_progress
+from workers.policy.copy_holding import correct_safe_steps
 from workers.policy.counted_steps import job_step, resumed_step
 from workers.policy.group import AgentSeen, Decision, EndRequest, Found, Group, Observation, SavedGroup, new_group, ranks_of
 from workers.policy.lineup import node_report
@@ -129,7 +130,9 @@ class Shell:
         spec = self.group.spec
         if isinstance(action, RestartRank):
             return (spec.lineup[action.rank // spec.resources.processes_per_node],)
-        return tuple(place.index for place in self.group.members) if isinstance(action, Regroup) else spec.lineup
+        if isinstance(action, Regroup):
+            return tuple(place.index for place in self.group.members if place not in self.group.roster.bystanders)
+        return spec.lineup
 
     def all_keep(self, recipients: Collection[int]) -> bool:
         """Return whether the state travels with an order. If not, a keeper must have it first, and the order carries only its stamp."""
@@ -195,7 +198,7 @@ class Shell:
             reason=group.reason,
             message=message if group.storage_wait else group.message or message,
             waits_for_storage=group.storage_wait is not None,
-            ranks=listed,
+            ranks=correct_safe_steps(group, listed),
             step=min((s for s in steps if s), default=None) if steps and all(steps) else None,
             best_step=group.best_step,
             counted_step=group.counted_step,
@@ -207,7 +210,7 @@ class Shell:
             checkpoints=group.checkpoints,
             pruned=group.pruned,
             checks=group.checks,
-            saving=save_progress(seen.agents),
+            saving=save_progress((*seen.agents, *seen.others)),
             started_at=group.started_at,
             resumed_step=restore.step if restore and is_restored else resumed_step(group, ranks),
             restored_from=restore.source if restore else Source.NONE,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from keepstep.snapshot.neighbor import InboxAddress
 from workers.contract.agent_messages import AgentStatus, GenerationId, Lineage, OutputsResult, RestoreOrder
 from workers.contract.messages import NodePlace
 from workers.contract.orders import AgentOrder
@@ -114,6 +115,13 @@ class AllowRestore(AgentOrder[AgentStatus]):
 
 
 @dataclass(frozen=True)
+class SendCopies(AgentOrder[AgentStatus]):
+    """Send the newest snapshots to the copy holder at ``to`` from now on, also in later generations. None: stop."""
+
+    to: InboxAddress | None
+
+
+@dataclass(frozen=True)
 class StoreOutputs(AgentOrder[OutputsResult]):
     """Copy the outputs that the ranks of ``generation`` have left to storage."""
 
@@ -122,5 +130,5 @@ class StoreOutputs(AgentOrder[OutputsResult]):
 
 
 RankAction = StopRanks | TerminateRanks | RestartRank | PauseRanks | TakeStacks | Launch
-StateAction = ReadCatalog | StageCheckpoint | Unstage | DropSnapshots | FetchState | AllowRestore
+StateAction = ReadCatalog | StageCheckpoint | Unstage | DropSnapshots | FetchState | AllowRestore | SendCopies
 Action = RankAction | StateAction | Regroup | Release | StoreOutputs | Order | Task

@@ -13,7 +13,7 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.policy.actions import Action, Regroup, StopRanks
 from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.checkpointing import busy, next_check
-from workers.policy.group import AGENT_RETURN_S, Group, Observation, Stage, gone_agents, holders
+from workers.policy.group import AGENT_RETURN_S, Group, Observation, Stage, gone_agents, holders, writers
 from workers.policy.inheriting import drop_stale, has_inherited
 from workers.policy.locating import is_in_all_slots, plan_repairs, without_storage
 from workers.policy.verification import repeat_base
@@ -62,7 +62,7 @@ def _save_newest(group: Group, seen: Observation, now: float) -> Next:
     if not absent and group.reason == Reason.STORAGE_UNAVAILABLE:
         absent = dict.fromkeys(nodes_without_storage(group, seen), NO_STORAGE)
     seen = replace(seen, agents=tuple(a for a in seen.agents if a.index not in absent))
-    newest = without_storage(group, seen, group.checkpointing.last_unusable) if seen.agents else None  # leaving nodes do not write
+    newest = without_storage(group, seen, group.checkpointing.last_unusable) if writers(group, seen) else None
     earlier = group.spec.committed_step if has_inherited(group, seen) else 0
     is_stored = newest is not None and newest.step <= (group.checkpoint_step or earlier)
     last: Next = _prepare(group, seen)
@@ -105,7 +105,7 @@ def _prepare(group: Group, seen: Observation) -> tuple[Action, ...] | None:
     """Return what must happen before the nodes' reports of their memory count. None: nothing."""
     if not all(a.missing_since is None and a.status and a.status.stopped and a.status.fenced >= group.generation for a in seen.agents):
         return (StopRanks(group.generation),)
-    if busy(seen):
+    if busy(seen) or any(a.status is None or a.missing_since is not None for a in writers(group, seen)):
         return ()
     if any(a.status and a.status.lineup not in (None, group.spec.lineup_hash) for a in holders(group, seen)):
         return (Regroup(group.spec.lineup),)

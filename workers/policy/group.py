@@ -134,6 +134,33 @@ class Spare:
 
 
 @dataclass(frozen=True)
+class CopyState:
+    """See ``workers.policy.copy_holding``."""
+
+    bytes: int = 0  # that a holder needs; 0: the group wants none
+    granted: NodePlace | None = None  # as in the last grant
+    holder: NodePlace | None = None  # until it is retired
+    indexes: frozenset[int] = frozenset()  # of the newest holder, and of earlier ones that may not be released yet
+    has_step: bool = False  # when the holder last answered
+    is_usable: bool = False  # the job can promise that copy
+    must_go: bool = False  # the holder is withdrawn or has failed
+    is_urgent: bool = False  # its node is short of memory, or shuts down
+    failed: dict[str, float] = field(default_factory=dict)  # node id -> until when it should hold no copy
+    failures: int = 0
+
+    @property
+    def last_index(self) -> int:
+        return max(self.indexes, default=-1)
+
+    @property
+    def wanted_bytes(self) -> int:
+        """0 makes the server withdraw a holder that has ended without a fault, so that it can name the next one."""
+        granted = self.granted
+        is_spent = self.holder is None and granted is not None and granted.index <= self.last_index and granted.node_id not in self.failed
+        return 0 if is_spent else self.bytes
+
+
+@dataclass(frozen=True)
 class Roster:
     """The nodes of a group besides its lineup, and the facts that decide the next lineup. See ``workers.policy.lineup``."""
 
@@ -152,6 +179,18 @@ class Roster:
     vacate: Vacate | None = None
     refusal: str = ""  # why the group does not follow ``vacate``
     unwanted: int | None = None  # index of a node that seems slow or keeps failing
+    copy: CopyState = field(default_factory=CopyState)
+
+    @property
+    def needs_copy(self) -> bool:
+        """Whether the copy holder hands over its state."""
+        return self.copy.holder in self.leaving
+
+    @property
+    def bystanders(self) -> tuple[NodePlace, ...]:
+        """The copy holder, while nothing may wait for it."""
+        holder = self.copy.holder
+        return () if holder is None or holder in (*self.leaving, *self.retired) else (holder,)
 
     @property
     def vacates(self) -> bool:
@@ -282,6 +321,10 @@ class Group:
     def with_roster(self, **changes: Any) -> Group:
         return replace(self, roster=replace(self.roster, **changes))
 
+    def with_copy(self, **changes: Any) -> Group:
+        is_same = all(getattr(self.roster.copy, name) == value for name, value in changes.items())
+        return self if is_same else self.with_roster(copy=replace(self.roster.copy, **changes))
+
     def with_replicas(self, **changes: Any) -> Group:
         return replace(self, replicas=replace(self.replicas, **changes))
 
@@ -306,7 +349,7 @@ class Group:
     @property
     def members(self) -> tuple[NodePlace, ...]:
         """All nodes that need an agent."""
-        return (*self.spec.nodes, *(spare.place for spare in self.roster.spares), *self.roster.leaving)
+        return (*self.spec.nodes, *(spare.place for spare in self.roster.spares), *self.roster.leaving, *self.roster.bystanders)
 
     def place(self, index: int) -> NodePlace:
         position = self.spec.positions.get(index)
@@ -542,7 +585,7 @@ class Observation:
     tasks: frozenset[Task] = frozenset()  # running checkpoint tasks
     storage_hangs: bool = False  # an abandoned call to storage has not returned
     fence: int = 0  # fencing token of the newest server
-    others: tuple[AgentSeen, ...] = ()  # agents of spares and leaving nodes
+    others: tuple[AgentSeen, ...] = ()  # agents of spares, leaving nodes and the copy holder
     grant: Grant | None = None  # the newest one
     released: frozenset[int] = frozenset()  # retired nodes of which nothing is left
     outputs: OutputsResult | None = None
@@ -576,6 +619,11 @@ def holders(group: Group, seen: Observation) -> tuple[AgentSeen, ...]:
     """Return the agents whose memory can be used: those of the lineup and of leaving nodes."""
     leaving = {place.index for place in group.roster.leaving}
     return (*seen.agents, *(a for a in seen.others if a.index in leaving))
+
+
+def writers(group: Group, seen: Observation) -> tuple[AgentSeen, ...]:
+    """Return the agents that can write a final checkpoint: those of the lineup, or else the copy holder."""
+    return seen.agents or tuple(a for a in holders(group, seen) if a.index in group.roster.copy.indexes)
 
 
 def _silent(agent: AgentSeen, now: float) -> bool:

@@ -115,7 +115,7 @@ def node_report(group: Group) -> NodeReport:
     roster, lacking = group.roster, _lacking(group)
     ending = group.end is not None or group.outcome is not None or roster.vacates
     return NodeReport(
-        held=frozenset(place.index for place in (*group.members, *roster.retired)),
+        held=frozenset(place.index for place in (*group.members, *roster.retired)) - roster.copy.indexes,
         next_index=roster.next_index,
         draining=roster.draining,
         sick=roster.sick,
@@ -123,11 +123,15 @@ def node_report(group: Group) -> NodeReport:
         missing=0 if ending else max(0, lacking),
         wanted=0 if ending else max(0, lacking + _wanted_spares(group)),
         shunned=frozenset(roster.shunned),
-        gone=roster.lost | {place.index for place in roster.retired},
+        gone=roster.lost | ({place.index for place in roster.retired} - roster.copy.indexes),
         vacate=roster.vacate,
         refusal=roster.refusal,
         unwanted=roster.unwanted,
         lineup=frozenset(place.index for place in group.spec.nodes),
+        copy_holder=roster.copy.granted,
+        copy_bytes=roster.copy.wanted_bytes,
+        failed_holders=frozenset(roster.copy.failed),
+        needs_copy=roster.needs_copy,
     )
 
 

@@ -18,7 +18,7 @@ from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from keepstep.snapshot.neighbor import InboxAddress
 from workers.contract.agent_messages import CheckpointFound, Fetch, Holder, OwnSource, Repair, RestoreOrder
-from workers.policy.group import Group, Observation, holders
+from workers.policy.group import Group, Observation, holders, writers
 from workers.policy.rebuilding import Cover, rebuilds, share_parity
 
 SOURCES = 4  # nodes to try for one part
@@ -78,7 +78,7 @@ def plan_fetches(group: Group, seen: Observation) -> dict[int, tuple[Fetch, ...]
 
 def plan_repairs(group: Group, seen: Observation, step: int) -> tuple[Repair, ...]:
     """Return who fetches what before a checkpoint of ``step`` can be written. The nodes in ``seen`` stand in for the others, in turn."""
-    spec, present = group.spec, dict.fromkeys(agent.index for agent in seen.agents)
+    spec, present = group.spec, dict.fromkeys(agent.index for agent in writers(group, seen))
     parts = _parts(group, seen)[step, spec.world_size]
     lacking = {node: ranks for node in spec.lineup if (ranks := [rank for rank in spec.ranks_on(node) if rank not in parts.whole])}
     fetch, stand_ins = _sources(group, seen, parts, spec.world_size), cycle(present)

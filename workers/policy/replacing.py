@@ -23,6 +23,7 @@ from workers.policy.budget import TABLE
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_schedule import common_pin, step_ahead
 from workers.policy.checkpointing import busy
+from workers.policy.copy_holding import must_save_copy
 from workers.policy.ending import STOP_LIMIT_S, lose_group
 from workers.policy.failing import fail, lose_for, node_names, node_verdict, not_ready
 from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, Recovery, Stage, Turn
@@ -55,6 +56,9 @@ def after_loss(group: Group, seen: Observation, now: float) -> Turn:
         return lose_for(group, now, verdict, verdict.node, Reason.NODE_LOST, f"{evidence}, so the job needs other nodes")
     if group.recovery is None:
         return fail(group, now, verdict)
+    if must_save_copy(group, now):
+        text = f"{evidence}, and the node with the copy of its state cannot keep that, so the job saves it and waits for a node"
+        return lose_group(group, now, Reason.NODE_LOST, text)
     return replace_nodes(group if group.stage is Stage.REPLACING else group.go(Stage.REPLACING, now), seen, now)
 
 

@@ -128,7 +128,7 @@ def _has_separate(by_step: Mapping[int, Digests]) -> bool:
 def is_uncompared(group: Group, seen: Observation, step: int) -> bool:
     """Return whether a checkpoint stores replicas once, although not all ranks have digested them."""
     by_step = _collect_digests(group, seen)
-    has_replicas = any(agent.status.replicas or agent.status.replica_samples for agent in seen.agents if agent.status)
+    has_replicas = any(agent.status.replicas or agent.status.replica_samples for agent in holders(group, seen) if agent.status)
     return has_replicas and group.stage is not Stage.TRAINING and not (_has_separate(by_step) or _is_complete(group, by_step.get(step, {})))
 
 

@@ -15,6 +15,7 @@ from workers.contract.messages import FailureClass, RankReport
 from workers.policy.accounting import keep_books, set_preparing
 from workers.policy.actions import Action, Launch, Release, TerminateRanks, Unstage
 from workers.policy.checkpointing import take_results, tend
+from workers.policy.copy_holding import direct_copies, keep_copy
 from workers.policy.counted_steps import follow_reporting, remember_counted
 from workers.policy.divergence import handle_divergence
 from workers.policy.ending import closing, end, end_idle, ended, finish, lose_group, saving
@@ -83,7 +84,8 @@ def decide_group(group: Group, seen: Observation, now: float) -> Decision:
     """Return what to do now. ``now`` is Unix time in seconds."""
     turn: Turn
     group, seen = follow_shutdowns(group, seen, now)
-    turn, tasks = take_results(keep_roster(_remember(group, seen, now), seen, now), seen, now)
+    turn = keep_roster(_remember(group, seen, now), seen, now)
+    turn, tasks = take_results(keep_copy(turn, seen, now), seen, now)
     turn, naming = compare_replicas(turn, seen, now)
     tasks += naming
     seen = replace(seen, tasks=seen.tasks.union(tasks))
@@ -93,7 +95,8 @@ def decide_group(group: Group, seen: Observation, now: float) -> Decision:
     group, restarts = tend_restarts(warn_if_interrupted(group, turn.group, now), now)
     group = complete_incidents(judge_resume(group, seen, now, is_over=group.stage is Stage.ENDED))
     group, actions = tend(group, seen, now)
-    actions += separate_replicas(group, seen)
+    group, sending = direct_copies(group, seen, now)
+    actions += (*separate_replicas(group, seen), *sending)
     actions = (*turn.actions, *restarts, *tasks, *actions, *release_held(group, seen), *map(Release, group.roster.retired))
     return replace(turn, group=keep_books(group, now), actions=actions)
 

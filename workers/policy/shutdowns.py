@@ -25,8 +25,9 @@ def follow_shutdowns(group: Group, seen: Observation, now: float) -> tuple[Group
     if not seen.shutdowns:
         return group, seen
     roster = group.roster
-    grant = seen.grant or Grant(draining=roster.draining, sick=roster.sick, vacate=roster.vacate, unwanted=roster.unwanted)
-    stopping = {place.index for place in group.members if place.node_id in seen.shutdowns}
+    last = Grant(draining=roster.draining, sick=roster.sick, vacate=roster.vacate, unwanted=roster.unwanted)
+    grant = seen.grant or replace(last, copy_holder=roster.copy.granted)
+    stopping = {place.index for place in group.members if place.node_id in seen.shutdowns} - roster.copy.indexes
     grant = replace(grant, draining=grant.draining | stopping)
     if _find_pressing(group, seen):
         grant = replace(grant, vacate=_choose_vacate(group, seen, grant, now))

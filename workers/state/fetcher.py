@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import random
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -18,7 +19,7 @@ from typing import TypeVar
 
 import xxhash
 
-from keepstep.snapshot.blocks import BLOCK, matches
+from keepstep.snapshot.blocks import BLOCK, SUM, matches
 from keepstep.snapshot.plan import nothing_shared
 from keepstep.snapshot.slots import COMPLETE, NOTHING, OWN_ONLY, WRITING, Header, Part, copy_path, headers, read_header, slot_path
 from keepstep.snapshot.tree import StateError
@@ -26,6 +27,7 @@ from workers.state.sources import Address, Source
 
 UNREACHABLE_S = 30.0  # how long we retry an unreachable source
 RETRY_S = 0.5
+RECHECKED = 1 / 16  # of the blocks that ``overwrite`` keeps, so that damage to a frozen array does not last
 
 T = TypeVar("T")
 
@@ -86,13 +88,28 @@ class Fetcher:
     def copy(self, wanted: Wanted) -> bool:
         return self._complete(copy_path(self._shm, wanted.rank, wanted.step), wanted, 0)
 
+    def overwrite(self, path: Path, wanted: Wanted) -> None:
+        """Turn a verified copy of any step, if there is one, into the wanted snapshot. Blocks with the same checksum stay."""
+        before, header = read_header(path) or NOTHING, self._fetch_header(wanted, 0)
+        self._files.append(file := _File(self._cancelled, self._wrote))
+        with file.opened(path, header):
+            own, shared = (_PartInFile(file, header, wanted.address(part)) for part in (Part.OWN, Part.SHARED))
+            own.inherit(before)
+            shared.inherit(before)
+            self._fill(own, wanted.own)
+            self._fill(shared, wanted.shared or ())
+            file.write(replace(header, state=COMPLETE).pack(), 0)
+
+    def _fetch_header(self, wanted: Wanted, sequence: int) -> Header:
+        header = self._from_any(wanted.own, wanted.address(Part.OWN), lambda source: source.header(wanted.address(Part.OWN)))
+        if not wanted.is_in(header):
+            raise StateError(f"the header of rank {wanted.rank} was damaged during the transfer")
+        return replace(header, state=WRITING, pinned=False, sequence=sequence)
+
     def _complete(self, path: Path, wanted: Wanted, sequence: int) -> bool:
         header = read_header(path) or NOTHING
         if not wanted.is_in(header):
-            header = self._from_any(wanted.own, wanted.address(Part.OWN), lambda source: source.header(wanted.address(Part.OWN)))
-            if not wanted.is_in(header):
-                raise StateError(f"the header of rank {wanted.rank} was damaged during the transfer")
-            header = replace(header, state=WRITING, pinned=False, sequence=sequence)
+            header = self._fetch_header(wanted, sequence)
         self._files.append(file := _File(self._cancelled, self._wrote))
         with file.opened(path, header):
             needed = self._fill(_PartInFile(file, header, wanted.address(Part.OWN)), wanted.own)
@@ -182,6 +199,13 @@ class _PartInFile:
         self._text = memoryview(bytearray(self._description.stop - self._description.start))  # it begins with the blocks' checksums
         self._described = False
         self._missing = set(range(0, self._size, BLOCK))  # first bytes of blocks
+        self._inherited = b""  # the description of the image that the file had in this place
+
+    def inherit(self, before: Header) -> None:
+        """Note the blocks of the file's previous snapshot. Call it before any part is written."""
+        image, description = before.sections(self.address.part)
+        if before.complete and image == self._image:
+            self._inherited = bytes(self._file.read(memoryview(bytearray(description.stop - description.start)), description.start))
 
     def verify(self) -> bool:
         """Return whether the file has the whole part."""
@@ -224,7 +248,13 @@ class _PartInFile:
         self._described = xxhash.xxh3_64_intdigest(text) == self._header.checksum(self.address.part)
         if self._described and not self._is_new:
             self._missing = {at for at in sorted(self._missing) if not self._has_block(at)}
+        elif self._described and self._inherited:
+            self._missing = {at for at in self._missing if not self._is_unchanged(at)}
         return self._described
+
+    def _is_unchanged(self, at: int) -> bool:
+        checksum = slice(at // BLOCK * SUM, (at // BLOCK + 1) * SUM)
+        return self._inherited[checksum] == self._text[checksum] and (random.random() >= RECHECKED or self._has_block(at))
 
     def _has_block(self, at: int) -> bool:
         block = self._buffer[: self._size - at]

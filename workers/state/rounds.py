@@ -10,7 +10,7 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
@@ -75,6 +75,7 @@ class Rounds:
         self._channels: dict[InboxAddress, Channel] = {}
         self._protection: Future[None] | None = None  # of ``call.verdict.agreed``
         self._protecting = threading.Lock()  # the parity of a step that the root has given up may still be running
+        self._held: list[int] = []  # steps that are being sent to a copy holder
         self._bell = self._files.install_bell()
         if any(header.complete and header.large for slots in self._headers() for header in slots):
             self._files.publish(Root.first(seat.generation, seat.restored).call.verdict)  # ranks must hold the restored step
@@ -92,6 +93,18 @@ class Rounds:
             channel.interrupt()
         if self._parity:
             self._parity.interrupt()
+
+    @contextlib.contextmanager
+    def holding(self) -> Iterator[int]:
+        """On a single node, yield the agreed step, and let no later one become safe meanwhile. So ranks keep it. 0: there is none."""
+        with self._news:
+            self._held.append(step := self.call.verdict.agreed if self.call else 0)
+        try:
+            yield step
+        finally:
+            with self._news:
+                self._held.remove(step)
+                self._news.notify_all()
 
     def list_files(self) -> list[Path]:
         """Return the files that must exist."""
@@ -212,7 +225,7 @@ class Rounds:
         if not call.attempt:
             return collected(self._headers(), call.verdict, self._oldest)
         if self._parity is None:
-            return Answer()
+            return Answer(waiting=0 < call.verdict.safe < call.verdict.agreed and call.verdict.safe in self._held)
         protection = self._protection
         if protection is None or not protection.done():
             return Answer(waiting=True)

@@ -1,0 +1,167 @@
+"""The copy holder: an agent without ranks, launcher or secrets. It keeps the newest snapshots of a job that trains on one other node.
+
+It takes new steps until it gets ``Adopt``. From then on, it is a leaving node that can also write the final checkpoint.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import os
+import time
+import uuid
+from dataclasses import replace
+from typing import Any
+
+from keepstep.snapshot.format import NodeShare
+from keepstep.snapshot.room import fullest_percent
+from keepstep.snapshot.slots import copy_path, slot_path
+from workers.agent.coordinator_state import StateKeeper
+from workers.agent.isolation import isolate
+from workers.agent.leader import Leader
+from workers.agent.share_writer import ShareWriter
+from workers.agent.snapshot_survey import SnapshotSurvey
+from workers.checkpoint.owner import require_mounted
+from workers.contract.agent_messages import AgentStatus, CopyStatus
+from workers.contract.group_spec import GroupSpec, check_schema
+from workers.contract.messages import NodePlace
+from workers.contract.orders import AbandonShare, Adopt, AgentOrder, Close, WriteShare
+from workers.policy.group import Found, SavedGroup, Stamp
+from workers.state.copy_store import CopyStore
+from workers.state.inbox import Inbox
+from workers.state.port import Port
+from workers.state.sketches import serve_sketches
+from workers.state.sources import MemorySource, serve
+from workers.system.private_files import is_own_folder
+from workers.system.processes import SHM, make_folders, node_mark, remove_folders
+from workers.system.unix_users import own
+
+FULL_PERCENT = 92.0  # Ray's memory monitor kills processes from 95 on
+MEMORY_POLL_S = 1.0
+UNSORTED = 0  # in place of a lineup's hash, so that the coordinator sends ``Adopt`` before it counts on the copies
+
+
+class CopyHolder:
+    """The arguments and the calls of the coordinator are those of an ``Agent``."""
+
+    def __init__(self, spec: GroupSpec, place: NodePlace, address: str, owner: str) -> None:
+        check_schema(spec)
+        self.spec, self.index = spec, place.index
+        self.incarnation, self.version = uuid.uuid4().hex, 1
+        self.leader = Leader(place.node_id)
+        self._mark = node_mark(spec.key, place.index, owner)
+        isolation = isolate(spec, self._mark)
+        self._problem = isolation.problem
+        self.shm = own(SHM) / self._mark
+        self.keeper = StateKeeper(self.shm, isolation.key)
+        self._change, self._order = asyncio.Event(), asyncio.Lock()
+        self._adoption: Adopt | None = None
+        self._survey = SnapshotSurvey(self.shm, (), spec.world_size, -1)
+        self._shares = self._make_share_writer()
+        changed = functools.partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
+        self.store = CopyStore(self.shm, functools.partial(make_folders, self._mark), changed)
+        self.port = Port(address, Inbox().receive)
+        if self._problem is None:
+            self.store.serve(self.port)
+            serve(self.port, MemorySource(self.shm))
+            serve_sketches(self.port, self.shm)
+        self._tasks = [asyncio.create_task(work) for work in (self.port.serve(), self._watch_memory(), self._exit_without_leader())]
+
+    async def follow(self, term: int) -> Found:
+        previous_term = self.leader.term
+        self.leader.accept(max(term, previous_term))
+        return Found(self.status(), previous_term, self.keeper.kept.state, self.keeper.kept.stamp)
+
+    async def poll(self, term: int, version: int, heartbeat_s: float) -> AgentStatus:
+        self.leader.accept(term)
+        if self.version <= version:
+            self._change.clear()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._change.wait(), heartbeat_s)
+        return self.status()
+
+    async def apply(self, term: int, order: AgentOrder[Any], state: SavedGroup | Stamp | None = None) -> Any:
+        self.leader.accept(term)
+        if state is not None:
+            self.keeper.update(state)
+            with contextlib.suppress(OSError):
+                self.keeper.write()
+        match order:
+            case Adopt():
+                return await self._adopt(order)
+            case WriteShare():
+                return await self._write_share(order)
+            case AbandonShare(step):
+                self._shares.abandon(step)
+            case Close():
+                await self._close()
+        return None
+
+    def status(self) -> AgentStatus:
+        steps = self.store.list_steps() if is_own_folder(self.shm.parent) else []
+        return AgentStatus(
+            index=self.index,
+            incarnation=self.incarnation,
+            version=self.version,
+            ready=False,
+            problem=self._problem,
+            generation=-1,
+            stopped=True,
+            ranks=(),
+            holdings=(),
+            staged={},
+            pinned={},
+            metrics={},
+            at=time.time(),
+            copies=self._survey.copies,
+            sketches=self._survey.sketches,
+            replica_samples=self._survey.samples.digests,
+            saving=self._shares.progress,
+            lineup=self.spec.lineup_hash if self._adoption else UNSORTED,
+            inbox=self.port.address,
+            copy=CopyStatus(max(steps, default=0), problem=self.store.shortage),
+        )
+
+    def _changed(self) -> None:
+        self.version += 1
+        self._change.set()
+
+    def _make_share_writer(self) -> ShareWriter:
+        return ShareWriter(self.spec, self.index, self.shm, functools.partial(require_mounted, self.spec.storage_url, True))
+
+    async def _adopt(self, order: Adopt) -> AgentStatus:
+        async with self._order:
+            if self._adoption is None:
+                await asyncio.to_thread(self.store.seal)
+                await self._survey.take(-1, None, ())
+            self._adoption = max(self._adoption or order, order, key=lambda one: one.stamp)
+            if self._adoption.lineup != self.spec.lineup:
+                known = {place.index: place for place in (*self.spec.nodes, *self._adoption.newcomers)}
+                self.spec = replace(self.spec, nodes=tuple(known[index] for index in self._adoption.lineup))
+                self._shares = self._make_share_writer()
+            self._changed()
+        return self.status()
+
+    async def _write_share(self, order: WriteShare) -> list[NodeShare]:
+        """Checkpoints are written from slots. Links give the copies those names without taking memory."""
+        for rank in range(self.spec.world_size):
+            with contextlib.suppress(OSError):  # then the writer fetches the snapshot
+                os.link(copy_path(self.shm, rank, order.step), slot_path(self.shm, rank, 0))
+        return await self._shares.write(order)
+
+    async def _watch_memory(self) -> None:
+        while (percent := fullest_percent(self.shm)) < FULL_PERCENT:
+            await asyncio.sleep(MEMORY_POLL_S)
+        await asyncio.to_thread(self.store.give_way, f"its memory or its shared memory is {percent:.0f} % full")
+
+    async def _exit_without_leader(self) -> None:
+        await self.leader.lost()
+        try:
+            await self._close()
+        finally:
+            os._exit(0)
+
+    async def _close(self) -> None:
+        await asyncio.to_thread(self.store.seal)
+        await asyncio.to_thread(remove_folders, f"{self.spec.key}.{self.index}")

@@ -1,0 +1,185 @@
+"""The copy holder's side of a transfer. ``workers.state.copy_sender`` is the other one.
+
+    sender: Offer -> holder: Read, and the sender answers with the bytes, as often as needed -> holder: Held
+
+A step arrives in a folder of its own, which gets its name among the ``copies`` once all ranks are verified. It reuses the files of the
+older of two steps. So the newer one stays whole, and blocks that have not changed are not sent.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from keepstep.protocol.node_files import MAX_FILE_BYTES, NodeFiles, write_whole
+from keepstep.protocol.verification import RANK_SLOTS, parse_sketch, read_sketches, write_sketch
+from keepstep.snapshot.room import MARGIN, free_bytes
+from keepstep.snapshot.slots import Header, copy_path, read_header, slot_path
+from keepstep.snapshot.tree import StateError
+from workers.state.channel import Channel
+from workers.state.copies import copies
+from workers.state.fetcher import Fetcher, Wanted
+from workers.state.port import Port
+from workers.state.sources import Address, Fill, Read
+
+
+@dataclass(frozen=True)
+class Offer:
+    """The snapshots of one step, by rank. ``restored``: the step from which ``generation`` began; 0: not from memory."""
+
+    generation: int
+    restored: int
+    headers: tuple[Header, ...]
+
+
+@dataclass(frozen=True)
+class Held:
+    step: int
+
+
+@dataclass(frozen=True)
+class Sketches:
+    """What a rank's resume needs to be verified. The bytes follow: its file about stages, then each sketch. There is no answer."""
+
+    rank: int
+    stages_size: int
+    sizes: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class _Sender:
+    """The ``Source`` behind an offer. Its channel cannot be opened again, so no error is worth a retry."""
+
+    offer: Offer
+    channel: Channel
+
+    def header(self, address: Address) -> Header:
+        return self.offer.headers[address.rank]
+
+    @contextlib.contextmanager
+    def read(self, address: Address, start: int, size: int) -> Iterator[Fill]:
+        try:
+            self.channel.send(Read(address, start, size))
+            yield self.channel.receive_into
+        except ConnectionError as error:
+            raise StateError(str(error)) from error
+
+
+class CopyStore:
+    """``shortage``: why it has given way. Its threads call ``make_folder`` before they write, and ``changed`` after urgent news."""
+
+    def __init__(self, shm: Path, make_folder: Callable[[], None], changed: Callable[[], object]) -> None:
+        self._shm, self._files, self._make_folder, self._changed = shm, NodeFiles(shm), make_folder, changed
+        self._writing = threading.Lock()
+        self._channel: Channel | None = None  # of the newest offer
+        self._is_sealed = False
+        self.shortage: str | None = None
+
+    def serve(self, port: Port) -> None:
+        port.handle(Offer, self._answer_offer)
+        port.handle(Sketches, self._keep_sketches)
+
+    def list_steps(self) -> list[int]:
+        """Return the steps of which it has all ranks, oldest first."""
+        counts = Counter((copy.step, copy.world_size) for copy in copies(self._shm) if copy.whole)
+        return [step for (step, world_size), count in counts.items() if count == world_size]
+
+    def seal(self) -> None:
+        """Take no more offers, and keep the whole steps as they are. It blocks."""
+        self._is_sealed = True
+        with self._taking_over(None):
+            shutil.rmtree(self._files.arriving_copy(), ignore_errors=True)
+
+    def give_way(self, why: str) -> None:
+        """Free all but the newest step, which may be the last good state. The next offer proves that it is not. It blocks."""
+        self.shortage = why
+        with self._taking_over(None):
+            if not self._is_sealed:
+                self._keep_only(self.list_steps()[-1:])
+        self._changed()
+
+    def _taking_over(self, channel: Channel | None) -> threading.Lock:
+        """Interrupt the transfer in progress, and return the lock that it holds."""
+        before, self._channel = self._channel, channel
+        if before is not None and before is not channel:
+            before.interrupt()
+        return self._writing
+
+    def _answer_offer(self, offer: Offer, channel: Channel) -> None:
+        with self._taking_over(channel):
+            if self._is_sealed:
+                raise StateError("the holder is handing its copy over")
+            try:
+                step = self._take(offer, channel)
+            except OSError as error:
+                raise StateError(str(error)) from error
+        channel.send(Held(step))
+
+    def _take(self, offer: Offer, channel: Channel) -> int:
+        """Return the newest step that it has afterward."""
+        self._make_folder()
+        step, arriving = offer.headers[0].step, self._files.arriving_copy()
+        kept = [held for held in self.list_steps() if not self._is_discarded(held, offer)][-1:]
+        self._require_room(offer)
+        if kept and kept[0] >= step:
+            return kept[0]
+        self._recycle(kept)
+        fetcher, sources = Fetcher(self._shm), [_Sender(offer, channel)]
+        for rank in range(len(offer.headers)):
+            fetcher.overwrite(slot_path(arriving, rank, 0), Wanted(step, len(offer.headers), rank, sources, sources))
+        arriving.rename(self._files.copies(step))
+        if not kept:
+            self._changed()
+        return step
+
+    def _is_discarded(self, step: int, offer: Offer) -> bool:
+        header = read_header(copy_path(self._shm, 0, step))
+        return header is None or (header.generation < offer.generation and step > offer.restored)
+
+    def _require_room(self, offer: Offer) -> None:
+        """Count both steps before the first is written."""
+        used = sum(file.stat().st_size for folder in self._list_folders([]) for file in folder.iterdir())
+        more = 2 * sum(header.end for header in offer.headers) - used
+        if self.shortage is None and more > 0 and more * MARGIN > free_bytes(self._shm):
+            self.shortage = f"it has no room for {more / 2**20:,.0f} MiB more in shared memory"
+        if self.shortage is not None:
+            self._keep_only([])
+            self._changed()
+            raise StateError(self.shortage)
+
+    def _list_folders(self, except_steps: list[int]) -> list[Path]:
+        """The folder of an interrupted transfer is among them."""
+        return sorted(set(self._shm.glob(self._files.copies("*").name)).difference(map(self._files.copies, except_steps)))
+
+    def _recycle(self, kept: list[int]) -> None:
+        """Give one of the other folders to the arriving step, and remove the rest."""
+        folders = self._list_folders(kept)
+        for folder in folders[1:]:
+            shutil.rmtree(folder)
+        if folders:
+            folders[0].rename(self._files.arriving_copy())
+
+    def _keep_only(self, steps: list[int]) -> None:
+        for folder in self._list_folders(steps):
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def _keep_sketches(self, message: Sketches, channel: Channel) -> None:
+        sizes = (message.stages_size, *message.sizes)
+        if len(message.sizes) > RANK_SLOTS or not all(0 <= size <= MAX_FILE_BYTES for size in sizes):
+            raise ConnectionError("the sketches are too large")
+        stages, *packed = map(channel.receive_bytes, sizes)
+        new = {sketch.header.base_step: sketch for sketch in map(parse_sketch, packed) if sketch}
+        with self._writing, contextlib.suppress(OSError):  # the copy is valid without them
+            if self._is_sealed:
+                return
+            self._make_folder()
+            write_whole(self._files.stages(message.rank), stages)
+            sketches = (read_sketches(self._shm, message.rank) | new).values()
+            ordered = sorted(sketches, key=lambda sketch: (sketch.header.generation, sketch.header.base_step))
+            for slot, sketch in enumerate(ordered[-RANK_SLOTS:]):
+                write_sketch(self._shm, message.rank, slot, sketch)
