@@ -317,7 +317,7 @@ class Agent(Supervisor):
 
     @_handles(SendCopies)
     async def send_copies(self, order: SendCopies) -> AgentStatus:
-        self.redundancy.send_copies(order.to)
+        self.redundancy.send_copies(order.to, self.incarnation)
         self._changed()
         return self.status()
 

@@ -1,6 +1,7 @@
 """The copy holder: an agent without ranks, launcher or secrets. It keeps the newest snapshots of a job that trains on one other node.
 
 It takes new steps until it gets ``Adopt``. From then on, it is a leaving node that can also write the final checkpoint.
+It keeps the out-of-memory score of Ray's workers, so the kernel kills it before any rank.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from workers.contract.orders import AbandonShare, Adopt, AgentOrder, Close, Writ
 from workers.policy.group import Found, SavedGroup, Stamp
 from workers.state.copy_store import CopyStore
 from workers.state.inbox import Inbox
+from workers.state.lifeline import LifelineWatch
 from workers.state.port import Port
 from workers.state.sketches import serve_sketches
 from workers.state.sources import MemorySource, serve
@@ -62,6 +64,7 @@ class CopyHolder:
         changed = functools.partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
         self.store = CopyStore(self.shm, functools.partial(make_folders, self._mark), changed)
         self.port = Port(address, Inbox().receive)
+        self._lifeline = LifelineWatch(self.port, changed)
         if self._problem is None:
             self.store.serve(self.port)
             serve(self.port, MemorySource(self.shm))
@@ -71,6 +74,9 @@ class CopyHolder:
     async def follow(self, term: int) -> Found:
         previous_term = self.leader.term
         self.leader.accept(max(term, previous_term))
+        if (state := self.keeper.kept.state) and state.group.roster.needs_copy:  # another node may be fetching from our predecessor
+            async with self._order:
+                await self._seal()
         return Found(self.status(), previous_term, self.keeper.kept.state, self.keeper.kept.stamp)
 
     async def poll(self, term: int, version: int, heartbeat_s: float) -> AgentStatus:
@@ -120,7 +126,7 @@ class CopyHolder:
             saving=self._shares.progress,
             lineup=self.spec.lineup_hash if self._adoption else UNSORTED,
             inbox=self.port.address,
-            copy=CopyStatus(max(steps, default=0), problem=self.store.shortage),
+            copy=CopyStatus(max(steps, default=0), problem=self.store.shortage, sender_end=self._lifeline.find_end()),
         )
 
     def _changed(self) -> None:
@@ -130,11 +136,14 @@ class CopyHolder:
     def _make_share_writer(self) -> ShareWriter:
         return ShareWriter(self.spec, self.index, self.shm, functools.partial(require_mounted, self.spec.storage_url, True))
 
+    async def _seal(self) -> None:
+        if self._adoption is None:
+            await asyncio.to_thread(self.store.seal)
+            await self._survey.take(-1, None, ())
+
     async def _adopt(self, order: Adopt) -> AgentStatus:
         async with self._order:
-            if self._adoption is None:
-                await asyncio.to_thread(self.store.seal)
-                await self._survey.take(-1, None, ())
+            await self._seal()
             self._adoption = max(self._adoption or order, order, key=lambda one: one.stamp)
             if self._adoption.lineup != self.spec.lineup:
                 known = {place.index: place for place in (*self.spec.nodes, *self._adoption.newcomers)}
@@ -151,7 +160,7 @@ class CopyHolder:
         return await self._shares.write(order)
 
     async def _watch_memory(self) -> None:
-        while (percent := fullest_percent(self.shm)) < FULL_PERCENT:
+        while (percent := fullest_percent(self.shm)) < FULL_PERCENT:  # noqa: ASYNC110 (a full tmpfs sends no event)
             await asyncio.sleep(MEMORY_POLL_S)
         await asyncio.to_thread(self.store.give_way, f"its memory or its shared memory is {percent:.0f} % full")
 

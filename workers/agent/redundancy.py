@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import replace
@@ -18,6 +19,7 @@ from workers.contract.agent_messages import CopyStatus, LaunchOrder
 from workers.contract.messages import RankReport, SafeSteps
 from workers.state.copy_sender import CopySender
 from workers.state.inbox import Inbox
+from workers.state.lifeline import open_lifeline
 from workers.state.parity import Parity
 from workers.state.rounds import Begin, Rounds, Seat
 
@@ -34,6 +36,7 @@ class Redundancy:
         self._restored: int | None = None  # until a newer step is safe
         self._seat: Seat | None = None  # while a generation runs
         self._holder: InboxAddress | None = None
+        self._lifeline = threading.Event()
         self._sender: CopySender | None = None
         self._copied_step = 0  # by the senders of earlier generations
         self._snapshot_bytes = 0  # of all ranks
@@ -57,10 +60,13 @@ class Redundancy:
         self._end_sender()
         self.rounds = self._restored = self._seat = None
 
-    def send_copies(self, holder: InboxAddress | None) -> None:
+    def send_copies(self, holder: InboxAddress | None, incarnation: str) -> None:
         if holder != self._holder:
             self._end_sender()
             self._holder, self._copied_step = holder, 0
+            self._lifeline.set()
+            if holder is not None:
+                self._lifeline = open_lifeline(holder, incarnation)
             self._start_sender()
 
     def copy_status(self) -> CopyStatus:

@@ -195,6 +195,14 @@ class LossRise:
 
 
 @dataclass(frozen=True)
+class AgentEnd:
+    """The process of an agent ended ``age_s`` seconds ago."""
+
+    incarnation: Identifier
+    age_s: float
+
+
+@dataclass(frozen=True)
 class CopyStatus:
     """One end of the copy of a job on one node. ``problem``: why the training node has given up, or why the holder gives way."""
 
@@ -202,6 +210,7 @@ class CopyStatus:
     bytes: int = 0  # from the training node: of one step of all ranks
     to: InboxAddress | None = None  # from the training node: as in the last ``SendCopies``
     problem: str | None = None
+    sender_end: AgentEnd | None = None  # from the holder
 
 
 @dataclass(frozen=True)

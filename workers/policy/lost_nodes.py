@@ -2,6 +2,7 @@
 
 Ray needs up to 30 s to notice a node that is cut off. Its neighbors know sooner: an agent ends its ranks when it cannot reach a neighbor
 for ``timeouts.network_s``. A broken link fails at both ends, so the end that we hear tells us when the other one ended its ranks.
+A job on one node has no such link, because a lost copy holder must not end its ranks. That holder only sees when the agent's process ends.
 """
 
 from __future__ import annotations
@@ -61,7 +62,8 @@ def losses(group: Group, seen: Observation, now: float) -> dict[int, Loss]:
     for agent in seen.agents:
         to_it = by_peer.get(agent.index, [])
         if agent.node_lost:
-            found[agent.index] = Loss(f"node {_name(group, agent)} left the cluster", _is_over(group, agent, to_it, now))
+            is_over = _is_over(group, agent, to_it, now) or _has_holder_seen_end(group, seen, agent, now)
+            found[agent.index] = Loss(f"node {_name(group, agent)} left the cluster", is_over)
         elif to_it and not agent.died and not _heard(agent, seen, now):
             evidence = f"node {_name(group, agent)} is cut off from its coordinator and from node {_name(group, to_it[0].witness)}"
             found[agent.index] = Loss(evidence, _is_over(group, agent, to_it, now))
@@ -90,6 +92,15 @@ def _is_over(group: Group, agent: AgentSeen, broken: list[Break], now: float) ->
         return True
     launched = status.generation == group.generation  # otherwise, a late order could still start its ranks
     return launched and any(b.link.silent_s >= status.network_s + FENCE_MARGIN_S for b in broken)
+
+
+def _has_holder_seen_end(group: Group, seen: Observation, agent: AgentSeen, now: float) -> bool:
+    """Return whether the agent that launched the ranks has died. If it answered afterward, a proxy has closed its lifeline."""
+    for holder in seen.others:
+        end = holder.status.copy.sender_end if holder.status else None
+        if end and holder.heard_at and agent.heard_at and end.incarnation == group.incarnations.get(agent.index):
+            return agent.heard_at <= holder.heard_at - end.age_s <= now - FENCE_MARGIN_S
+    return False
 
 
 def _heard(agent: AgentSeen, seen: Observation, now: float) -> bool:

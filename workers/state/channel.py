@@ -88,6 +88,13 @@ class Channel:
                     raise ConnectionError("the file was truncated while it was sent")
                 start += count
 
+    def await_close(self) -> bool:
+        """Wait without a limit. Return True if the other end closes in good order, and False if it sends a byte."""
+        with _broken():
+            while True:
+                with contextlib.suppress(BlockingIOError):
+                    return not self._socket.recv(1)
+
     def receive_bytes(self, size: int) -> bytes:
         data = bytearray(size)
         self.receive_into(memoryview(data))

@@ -1,0 +1,125 @@
+"""When a job on one node wants, uses and gives up its copy holder."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tests.workers.make import GENERATION, NOW, committed, group, held, look, rank, recovery, said, spec, status
+from workers.contract.agent_messages import AgentEnd, CopyStatus
+from workers.contract.messages import Grant, NodePlace, SafeSteps
+from workers.policy.actions import Release, SendCopies
+from workers.policy.causes import Cause
+from workers.policy.copy_holding import correct_safe_steps
+from workers.policy.group import AgentSeen, Decision, Group, Shutdown, Spare, Stage
+from workers.policy.lineup import node_report
+from workers.policy.lost_nodes import losses
+from workers.policy.replica_state import Difference, Remedy
+from workers.policy.restart import decide_group
+from workers.policy.rollback import abandon
+
+PLACE, PORT = NodePlace(1, "n1"), status(1).inbox
+ALONE = group(Stage.TRAINING, given=spec(1), training=True, started_at=NOW - 30)
+COPIED = ALONE.with_roster(next_index=2).with_copy(bytes=2 << 20, granted=PLACE, holder=PLACE, indexes=frozenset({1}), has_step=True)
+STOPPED = replace(COPIED, stage=Stage.STOPPING, training=False, recovery=recovery())
+SILENT = AgentSeen(0, status(0, rank(0), copy=CopyStatus(bytes=1 << 20)))
+SENDS = AgentSeen(0, status(0, rank(0), copy=CopyStatus(to=PORT)), heard_at=NOW - 5)
+LOST = replace(SENDS, missing_since=NOW - 1, node_lost=True, ranks_ended_by=NOW + 20)
+
+
+def holder(**changes: Any) -> AgentSeen:
+    return AgentSeen(1, status(1, lineup=0, copy=CopyStatus(39, **changes)), heard_at=NOW)
+
+
+def decide(given: Group, node: AgentSeen = SENDS, other: AgentSeen | None = None, **changes: Any) -> Decision:
+    return decide_group(given, look(node, others=(other or holder(),), **changes), NOW)
+
+
+def promised(given: Group) -> int | None:
+    safe = correct_safe_steps(given, (rank(0, safe=SafeSteps(40, 40, 39)),))[0].safe
+    return safe.on_peers if safe else None
+
+
+@pytest.mark.parametrize(
+    ("given", "size"),
+    [(ALONE, 2 << 20), (replace(ALONE, started_at=NOW - 19), 0), (abandon(ALONE, Cause.NON_FINITE, 10, 20), 0)],
+    ids=["trained", "young", "rolling back"],
+)
+def test_it_asks_for_room_for_two_steps(given: Group, size: int) -> None:
+    assert node_report(decide(given, SILENT).group).copy_bytes == size
+
+
+def test_a_holder_gets_copies_but_is_not_held() -> None:
+    decision = decide(ALONE, SILENT, grant=Grant(copy_holder=PLACE))
+    report = node_report(decision.group)
+    assert (decision.actions, report.held, report.next_index, report.copy_holder) == ((SendCopies(PORT),), {0}, 2, PLACE)
+    assert promised(decide(decision.group).group) == 39
+
+
+@pytest.mark.parametrize(
+    ("changes", "failed"),
+    [
+        ({"grant": Grant()}, set()),
+        ({"other": holder(problem="full")}, {"n1"}),
+        ({"other": replace(holder(), missing_since=NOW - 11)}, {"n1"}),
+        ({"other": replace(holder(), node_lost=True)}, {"n1"}),
+        ({"shutdowns": {"n1": Shutdown(NOW, NOW + 30)}}, {"n1"}),
+    ],
+    ids=["withdrawn", "full", "frozen", "lost", "shuts down"],
+)
+def test_a_holder_goes_once_the_training_node_has_answered(changes: dict[str, Any], failed: set[str]) -> None:
+    first = decide(COPIED, **changes)
+    assert (first.actions, promised(first.group)) == ((SendCopies(None),), 0)
+    second = decide(first.group, SILENT, **changes)
+    report = node_report(second.group)
+    assert (second.actions, second.reason, said(second)) == ((Release(PLACE),), "Training", [])
+    assert (report.failed_holders, report.held, report.gone, report.draining) == (failed, {0}, set(), set())
+    assert decide(second.group, SILENT, **changes).group.roster.copy.holder is None
+
+
+@pytest.mark.parametrize(
+    "given",
+    [abandon(COPIED, Cause.NON_FINITE, 10, 20), COPIED.with_replicas(difference=Difference(GENERATION, 30, (0, 1), Remedy.SEPARATE))],
+    ids=["rollback", "replicas differ"],
+)
+def test_discarded_steps_go_with_their_holder_even_if_it_is_silent(given: Group) -> None:
+    decision = decide(given, other=replace(holder(), missing_since=NOW - 1))
+    assert PLACE not in decision.group.members
+    assert (node_report(decision.group).copy_bytes, node_report(decision.group).failed_holders) == (0, set())
+
+
+@pytest.mark.parametrize(
+    ("own_step", "missing_since", "reason", "stays"),
+    [(40, None, "Launching", True), (40, NOW - 1, "Launching", True), (30, None, "Regrouping", True), (30, NOW - 1, "Launching", False)],
+)
+def test_a_restart_waits_only_for_a_newer_copy_that_answers(own_step: int, missing_since: float | None, reason: str, stays: bool) -> None:
+    decision = decide(STOPPED, AgentSeen(0, status(0, holdings=(held(0, own_step),))), replace(holder(), missing_since=missing_since))
+    assert (decision.reason, PLACE in decision.group.members) == (reason, stays)
+
+
+@pytest.mark.parametrize(
+    ("has_spare", "problem", "stage"), [(True, None, Stage.REPLACING), (False, None, Stage.SAVING), (True, "full", Stage.SAVING)]
+)
+def test_a_withdrawn_last_copy_is_restored_or_saved(has_spare: bool, problem: str | None, stage: Stage) -> None:
+    given = STOPPED.with_roster(short_since=NOW - 5, spares=(Spare(NodePlace(2, "n1"), NOW),) * has_spare)
+    after = decide(given, LOST, holder(problem=problem), grant=Grant()).group
+    assert (after.stage, node_report(after).needs_copy) == (stage, True)
+
+
+@pytest.mark.parametrize("leaving", [(), (PLACE,)], ids=["at once", "later"])
+def test_the_job_says_when_both_nodes_are_lost(leaving: tuple[NodePlace, ...]) -> None:
+    given = replace(STOPPED, checkpoints=(committed(30),)).with_roster(leaving=leaving)
+    decision = decide(given, LOST, replace(holder(), node_lost=True))
+    assert (decision.reason, said(decision)) == ("NodeLost", ["StateUnusable"])
+    assert decision.group.events[0].message.endswith("so it goes back to the checkpoint of step 30")
+
+
+@pytest.mark.parametrize(
+    ("end", "is_over"),
+    [(None, False), (AgentEnd("i0", 2.0), True), (AgentEnd("i0", 0.5), False), (AgentEnd("i0", 6.0), False), (AgentEnd("old", 2.0), False)],
+    ids=["cut off", "died", "just died", "answered later", "another agent"],
+)
+def test_the_holder_witnesses_the_end_of_the_ranks(end: AgentEnd | None, is_over: bool) -> None:
+    assert losses(COPIED, look(LOST, others=(holder(sender_end=end),)), NOW)[0].ranks_ended is is_over
