@@ -30,6 +30,7 @@ from orchestrator.core.spec_sections import HOUR, NO_PASSWORD
 from orchestrator.core.spec_values import LabelName, LabelValue
 from orchestrator.core.user_limits import UserLimits
 from orchestrator.state_folder import KEY_FILE
+from workers.contract.health import WarmPolicy
 
 CONFIG_FILE = "config.toml"
 STORAGE_FOLDER = "storage"
@@ -141,18 +142,18 @@ class Settings(BaseSettings):
     def uids(self) -> range:
         return _parse_uids(self.project_uids)
 
-    warm_frameworks: str = Field("all", description="frameworks that nodes keep imported: all, off, or names with commas between them")
+    warm_frameworks: str = Field("auto", description="what nodes keep imported: auto, all, off, or frameworks with commas between them")
 
     @field_validator("warm_frameworks")
     @classmethod
     def _known(cls, text: str) -> str:
         if not set(_frameworks(text)) <= set(WARMABLE):
-            raise ValueError(f"must be all, off, or some of {','.join(WARMABLE)}")
+            raise ValueError(f"must be auto, all, off, or some of {','.join(WARMABLE)}")
         return text
 
     @property
-    def warm(self) -> tuple[str, ...]:
-        return _frameworks(self.warm_frameworks)
+    def warm(self) -> WarmPolicy:
+        return WarmPolicy(_frameworks(self.warm_frameworks), ahead=self.warm_frameworks not in ("auto", "off"))
 
     @field_validator("storage")
     @classmethod
@@ -201,7 +202,7 @@ def _parse_uids(text: str) -> range:
 
 
 def _frameworks(text: str) -> tuple[str, ...]:
-    return {"all": WARMABLE, "off": ()}.get(text, tuple(name.strip() for name in text.split(",")))
+    return {"auto": WARMABLE, "all": WARMABLE, "off": ()}.get(text, tuple(name.strip() for name in text.split(",")))
 
 
 def load(state_dir: Path | str | None = None, **chosen: Any) -> Settings:

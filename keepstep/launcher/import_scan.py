@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
 from typing import NamedTuple
@@ -57,8 +58,7 @@ class ImportScan:
 
     def _read_source(self, source: str | bytes, path: Path | None, in_blocks: bool) -> Iterator[Act]:
         try:
-            tree = ast.parse(source)
-            nodes = list(_in_order(tree, False)) if in_blocks else [(node, False) for node in tree.body]
+            nodes = parse_acts(source, in_blocks)
         except (SyntaxError, ValueError, RecursionError):  # the job reports that, or has a newer Python
             return
         for node, is_late in nodes:
@@ -74,6 +74,14 @@ class ImportScan:
                     yield from self.read_file(own, self._with_optional)
                 if not sources and not level:
                     yield Act("late import" if is_late else "import", module.partition(".")[0], module, path, line)
+
+
+@lru_cache(MAX_FILES)  # a launcher scans its program several times
+def parse_acts(source: str | bytes, in_blocks: bool) -> list[tuple[ast.AST, bool]]:
+    """Return the nodes that import or change something, and whether each is in a function."""
+    tree = ast.parse(source)
+    nodes = _in_order(tree, False) if in_blocks else ((node, False) for node in tree.body)
+    return [(node, is_late) for node, is_late in nodes if _imports(node) or any(_assignments(node)) or _changes_unknown(node)]
 
 
 def _in_order(node: ast.AST, in_function: bool) -> Iterator[tuple[ast.AST, bool]]:

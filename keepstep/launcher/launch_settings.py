@@ -39,7 +39,7 @@ def apply_launch(config: LauncherConfig) -> str | None:
     if isinstance(found, str):
         return found
     os.environ.update(found)
-    if "PYTHONPATH" in found:  # for DeepSpeed, it adds the working directory
+    if "PYTHONPATH" in found and sys.path[0] != os.getcwd():  # for DeepSpeed, it adds the working directory
         sys.path.insert(0, os.getcwd())
     return None
 

@@ -19,6 +19,7 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
@@ -26,7 +27,7 @@ from typing import NoReturn
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.launcher.cold_start import cold_start_reason
 from keepstep.launcher.launch_settings import apply_launch
-from keepstep.launcher.libraries import UnsafeImport, missed_secret, preload_libraries
+from keepstep.launcher.libraries import UnsafeImport, libraries_of, missed_secret, preload_libraries
 from keepstep.launcher.process_tree import adopt_orphans, children, os_state, send_signal
 from keepstep.launcher.rank_process import reset_signals, run_rank  # imported here because it would cost each rank 15 ms
 from keepstep.launcher.standby import prefault, wait_for_order
@@ -57,7 +58,7 @@ from keepstep.protocol.messages import (
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.rank.crashes import is_crash
 from keepstep.rank.errors import describe_crash, report_crash, write_error
-from keepstep.rank.program import parse_python
+from keepstep.rank.program import Program, parse_python
 
 START_SCRIPT = str(Path(__file__).with_name("start.py"))
 _PR_SET_PDEATHSIG = 1
@@ -322,15 +323,17 @@ def main() -> None:
     run_launcher(int(sys.argv[1]), Path(sys.argv[2]), len(sys.argv) > 3)
 
 
-def run_launcher(link_fd: int, config_file: Path, careful: bool = False) -> None:
-    """Serve an agent, in a new interpreter or in a fork of a warm launcher. ``careful``: see ``preload_libraries``."""
+def run_launcher(link_fd: int, config_file: Path, careful: bool = False, ready: Ready | None = None) -> None:
+    """Serve an agent, in a new interpreter or in a fork of a warm launcher. ``careful``: see ``preload_libraries``.
+
+    ``ready``: the result of the imports, if a warm launcher has done them all."""
     link = socket.socket(fileno=link_fd)
     link.set_inheritable(False)
     launcher = Launcher(link)
     config = _read_config(config_file, launcher)
     parent = os.getpid()
     try:
-        ready = _warm_up(launcher, config, config_file, careful)
+        ready = _warm_up(launcher, config, config_file, careful, ready)
         launcher.report(ready)
         child = launcher.serve()
     except (OSError, MemoryError):  # the node is to blame, and the agent starts another launcher
@@ -359,13 +362,13 @@ def _leave_error(config: LauncherConfig, error: Exception, is_internal: bool) ->
         write_error(NodeFiles(Path(config.shm)).launcher_error(), replace(describe_crash(error), is_internal=is_internal))
 
 
-def _warm_up(launcher: Launcher, config: LauncherConfig, config_file: Path, careful: bool) -> Ready:
+def _warm_up(launcher: Launcher, config: LauncherConfig, config_file: Path, careful: bool, ready: Ready | None) -> Ready:
     adopt_orphans()
     reset_signals()
     gc.disable()  # garbage collection would add a fifth to the import time
     environment = dict(os.environ)
     try:
-        ready = _prepare(config, careful)
+        ready = ready or _prepare(config, careful)
     except UnsafeImport:
         _start_over(launcher.link, config_file, environment)
     sys.stdout.flush()  # keep the imports' output out of the ranks' logs
@@ -381,15 +384,38 @@ def _prepare(config: LauncherConfig, careful: bool) -> Ready:
         return Ready(problem)
     if problem := apply_launch(config):
         return Ready(problem, bad_command=True)
-    program, cold = parse_python(rank_command(config.framework, config.command)), unsafe_preload(config.framework)
+    return load_libraries(config, careful)
+
+
+def program_of(config: LauncherConfig) -> Program | None:
+    """Return the job's Python program; None for any other command. Raises BadCommand."""
+    return parse_python(rank_command(config.framework, config.command))
+
+
+def find_cold_reason(config: LauncherConfig) -> str | None:
+    """Return why the job's ranks cannot be forks of this process, as part of a sentence; None if they can."""
+    program, cold = program_of(config), unsafe_preload(config.framework)
+    if program is None or cold:
+        return cold
+    return cold_start_reason(program, sys.modules, os.environ) or missed_secret(config.secrets)
+
+
+def wanted_libraries(config: LauncherConfig, loaded: Collection[str]) -> list[str]:
+    """Return ``libraries_of`` the job's program."""
+    implied = [*FRAMEWORKS[config.framework].libraries, *["deepspeed"] * ("ACCELERATE_USE_DEEPSPEED" in os.environ)]
+    return [] if (program := program_of(config)) is None else libraries_of(program, loaded, os.environ, implied)
+
+
+def load_libraries(config: LauncherConfig, careful: bool) -> Ready:
+    """Import the job's libraries, after ``preload`` and ``apply_launch``. Raises UnsafeImport, unless ``careful``."""
+    program, cold = program_of(config), find_cold_reason(config)
     if program is not None and program.kind == "module":
         RUN_MODULE.check(runpy=importlib.import_module("runpy"))
-    if program is None or (cold := cold or cold_start_reason(program, sys.modules, os.environ) or missed_secret(config.secrets)):
+    if program is None or cold:
         return Ready(None, cold)
-    implied = [*FRAMEWORKS[config.framework].libraries, *["deepspeed"] * ("ACCELERATE_USE_DEEPSPEED" in os.environ)]
     modules = len(sys.modules)
     try:
-        left = preload_libraries(program, config.secrets, implied, careful)
+        left = preload_libraries(program, wanted_libraries(config, sys.modules), config.secrets, careful)
     except UnsafeImport as error:
         if not careful:
             raise

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import os
+import random
 import sys
 import threading
 from collections.abc import Collection, Mapping, Sequence
@@ -45,6 +46,9 @@ RANK_READERS = {
 }
 # Reads that we cannot watch, by prefix: the framework's own import may load the first module, and the second scans all variables.
 SECRET_READERS = {"HF_ENDPOINT": "huggingface_hub.constants", "FSSPEC_": "fsspec.config"}
+# Generators that an import seeds from the system. They name cache files and runs, so no two processes may share their state.
+GENERATORS = {"datasets.fingerprint": "fingerprint_rng", "wandb.sdk.lib.runid": "_random", "sympy.core.random": "rng"}
+NOT_INHERITED = "which a fork cannot inherit"
 READS: dict[str, set[str]] = {}  # by preloaded name: the variables that its import has read in this process
 _SECRET = "{} reads the secret {} at import; if it holds no password, move it from `secrets` to `env`"
 
@@ -88,15 +92,14 @@ def _library(name: str) -> str:
     return ".".join(name.split(".")[: 2 if name.startswith("keepstep.") else 1])
 
 
-def preload_libraries(program: Program, secrets: Collection[str], implied: Sequence[str], careful: bool) -> dict[str, str]:
-    """Import the program's libraries. Return those that are left to the ranks, each with the reason. Raises UnsafeImport.
+def preload_libraries(program: Program, names: Sequence[str], secrets: Collection[str], careful: bool) -> dict[str, str]:
+    """Import the result of ``libraries_of``. Return those that are left to the ranks, each with the reason. Raises UnsafeImport.
 
     ``secrets``: names of the job's secrets. ``careful``: try each library in a fork first."""
     left: dict[str, str] = {}
     sys.argv = list(program.argv)  # torchtitan, for one, takes its arguments at import
-    later = (name for library, names in USED_LATER.items() if library in sys.modules for name in names)
-    wanted = groupby(libraries_of(program, sys.modules, os.environ, implied), _library)
-    for library, group in chain(wanted, groupby(later, _library)):
+    later = (name for library, modules in USED_LATER.items() if library in sys.modules for name in modules)
+    for library, group in chain(groupby(names, _library), groupby(later, _library)):
         if library in left or find_spec(library) is None:  # the program may not need it
             continue
         os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # otherwise torch.cuda.is_available() breaks CUDA in forks
@@ -105,6 +108,9 @@ def preload_libraries(program: Program, secrets: Collection[str], implied: Seque
             left[library] = reason
         elif reason := load():
             raise UnsafeImport(f"{library} cannot be preloaded: {reason}")
+    for module, name in GENERATORS.items():
+        if isinstance(generator := getattr(sys.modules.get(module), name, None), random.Random):
+            os.register_at_fork(after_in_child=generator.seed)
     return left
 
 
@@ -117,13 +123,11 @@ def _load(names: list[str], folders: list[str], secrets: Collection[str]) -> str
             with recording_reads() as found:
                 _import(name)
             read += found.items()
-            READS.setdefault(name, set()).update(found.keys() - HARMLESS)
+            READS.setdefault(name, set()).update(found)
     except (Exception, SystemExit) as error:  # a fork would inherit the half-imported library
         return f"it fails with {type(error).__name__} in the launcher"
-    if generator := getattr(sys.modules.get("datasets.fingerprint"), "fingerprint_rng", None):
-        os.register_at_fork(after_in_child=generator.seed)  # it names cache files, so ranks would read each other's
     if started := started_device() or (threading.active_count() > threads and "a thread"):
-        return f"it starts {started}, which a fork cannot inherit"
+        return f"it starts {started}, {NOT_INHERITED}"
     for variable, modules in read:
         if variable in secrets:
             return _SECRET.format(min(modules), variable)

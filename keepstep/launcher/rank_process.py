@@ -21,7 +21,7 @@ from keepstep.frameworks.site import sitecustomize
 from keepstep.frameworks.trials import seed_libraries
 from keepstep.launcher.drills import install_drill_handlers
 from keepstep.launcher.import_order import ImportWatch
-from keepstep.launcher.libraries import READS, set_library_ranks
+from keepstep.launcher.libraries import HARMLESS, READS, set_library_ranks
 from keepstep.launcher.process_tree import children
 from keepstep.launcher.side_effects import ARGV
 from keepstep.launcher.translation import rank_command
@@ -109,7 +109,7 @@ def _watch_imports(config: LauncherConfig, rank: int, command: list[str], enviro
             os.chdir(config.cwd)
             os.execve(command[0], command, environment)
 
-    ImportWatch(READS, missed).install()
+    ImportWatch({name: read - HARMLESS for name, read in READS.items()}, missed).install()
 
 
 def reset_signals() -> None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import json
 import os
 import signal
 import sys
 import tempfile
+import weakref
 from collections.abc import Callable, Iterator, KeysView
 from typing import IO, Any, TypeVar
 
@@ -17,6 +17,12 @@ from keepstep.patches.python import VARIABLE_READS
 T = TypeVar("T")
 FORK_LIMIT_S = 300
 ARGV = "sys.argv"  # among the names of variables
+_SCRIPT, _WHOLE_ARGV = f"{ARGV}[0]", f"{ARGV}[:]"
+
+
+def argv_variables(argv: list[str]) -> dict[str, str]:
+    """Return what an import can learn from ``sys.argv``, by the names that ``recording_reads`` uses."""
+    return {ARGV: repr(argv[1:]), _SCRIPT: repr(argv[:1]), _WHOLE_ARGV: repr(argv)} | {f"{word!r} in {ARGV}": "" for word in argv}
 
 
 def in_fork(function: Callable[[], T], crashed: str) -> T | str:
@@ -64,26 +70,23 @@ def recording_reads() -> Iterator[dict[str, set[str]]]:
 
     class Arguments(list[str]):
         def __getitem__(self, index: Any) -> Any:
-            if index != 0:
-                read[ARGV] = set()
+            read[_SCRIPT if index == 0 else ARGV] = set()
             return super().__getitem__(index)
 
+        def __contains__(self, word: object) -> bool:
+            read[f"{word!r} in {ARGV}"] = set()
+            return super().__contains__(word)
+
+        def __iter__(self) -> Iterator[str]:
+            read[_WHOLE_ARGV] = set()
+            return super().__iter__()
+
     VARIABLE_READS.replace(sys, argv=Arguments(sys.argv))
+    arguments = weakref.ref(sys.argv)
     try:
         with VARIABLE_READS.replace(kind, __getitem__=recording, keys=keys):
             yield read
     finally:
-        sys.argv = list(sys.argv)  # with the import's changes
-
-
-def find_remembered_paths(folders: tuple[str, ...]) -> list[tuple[dict[Any, Any], Any, str]]:
-    """Find paths that modules and their objects remember, such as that of torch's compile cache. Returns (``__dict__``, name, path)."""
-    paths = [one for one in gc.get_referents(*gc.get_objects()) if type(one) is str and one.startswith(folders)]
-    holders = [one if type(one) is dict else getattr(one, "__dict__", None) for one in gc.get_referrers(*paths)]
-    return [
-        (holder, name, value)
-        for holder in holders
-        if type(holder) is dict
-        for name, value in holder.items()
-        if type(value) is str and value in paths
-    ]
+        sys.argv = sys.argv.copy()  # with the import's changes
+        if arguments() is not None:  # a module keeps the list
+            read[_WHOLE_ARGV] = set()

@@ -1,7 +1,7 @@
-"""Import a framework before its job is known, and later make a fork look as if the job had imported it.
+"""Import a framework and perhaps a job's libraries, and later make a fork look as if another job had imported them.
 
 An import depends on more than code. It reads and sets variables, remembers the current and the temporary folder, sizes thread pools and
-draws random seeds. We record these in the warm launcher and put them right in the fork.
+draws random seeds. We record these in the warm launcher. The fork puts them right, or refuses the job.
 """
 
 from __future__ import annotations
@@ -13,16 +13,23 @@ import pkgutil
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 from keepstep.frameworks.registry import FRAMEWORKS
-from keepstep.launcher.launcher import preload
-from keepstep.launcher.side_effects import find_remembered_paths, recording_reads
-from keepstep.launcher.warm_rules import THREADS
+from keepstep.launcher.import_scan import parse_acts
+from keepstep.launcher.launch_settings import apply_launch
+from keepstep.launcher.launcher import find_cold_reason, load_libraries, preload, program_of, wanted_libraries
+from keepstep.launcher.libraries import KNOWN, NOT_INHERITED, READS
+from keepstep.launcher.side_effects import argv_variables, recording_reads
+from keepstep.launcher.warm_folders import RememberedPaths, describe_current_folder, is_below, list_packages
+from keepstep.launcher.warm_rules import MAY_DIFFER, THREADS, differences, refusal
+from keepstep.protocol.messages import LauncherConfig, Ready
 
 # /proc/<pid>/environ shows the memory that held the environment at the last exec. This variable reserves room there for a job's marks.
 MARK_ROOM, MARK_ROOM_BYTES = "KEEPSTEP_ROOM_FOR_MARKS", 1024
+_TRACER = "KEEPSTEP_IMPORTING"  # set during the imports, so that we find copies of the environment
 _OPENBLAS = [f"{prefix}openblas_set_num_threads{suffix}" for prefix in ("", "scipy_") for suffix in ("", "64_")]
 # C functions that size a thread pool, each with the variable that its library prefers to OMP_NUM_THREADS.
 THREAD_SETTERS = {
@@ -32,70 +39,189 @@ THREAD_SETTERS = {
 }
 
 
+class Refused(Exception):
+    """A fork would differ from a launcher that has imported for this job. The message says why, and never shows a value."""
+
+
+@dataclass(frozen=True)
+class JobInputs:
+    """What the import of a job's libraries depends on. ``secrets``: only their names."""
+
+    libraries: list[str]
+    environment: dict[str, str]
+    arguments: dict[str, str]
+    secrets: set[str]
+    folder: set[str]
+
+
 class WarmImports:
-    """Imports ``framework``. Raises ImportError. ``environment``: before the import. ``read``: the variables that the import read."""
+    """Imports ``framework``. Raises ImportError. Call ``seal`` before the first fork.
+
+    ``read``: the variables that the imports read. ``first_job``: the one for which it has imported, if any, with the result ``ready``."""
 
     def __init__(self, framework: str) -> None:
-        self._framework, self._folders = framework, (os.getcwd(), os.environ["TMPDIR"])
-        self.environment = dict(os.environ)
-        self._path, began = list(sys.path), time.time_ns()
-        self._packages = _packages(self._path)
-        with recording_reads() as self.read:
+        self._framework, self._began = framework, time.time_ns()
+        self._environment = dict(os.environ)
+        self._proc_environment = _locate_proc_environment()
+        self._path = [folder for folder in sys.path if not is_below(folder, os.getcwd())]
+        self._packages = list_packages(self._path)
+        self._files: dict[str, tuple[int, int, int] | None] = {}
+        with _recording_exports() as self._exports, recording_reads() as read:
             if (problem := preload(framework)) is not None:
                 raise ImportError(problem)
-        self._exported = {name: value for name, value in os.environ.items() if self.environment.get(name) != value}
+        self.read = set(read)
+        self._frameworks = KNOWN.keys() & sys.modules.keys()  # a library may bring another one
+        self.first_job: JobInputs | None = None
+        self.ready: Ready | None = None
+
+    def add_libraries(self, env: Mapping[str, str], config: LauncherConfig, careful: bool) -> None:
+        """Import a job's libraries. This process has its folder and the variables ``env``. Raises Refused and UnsafeImport."""
+        self._environment, self._began = dict(env), time.time_ns()
+        changed = {name for name, _ in os.environ.items() ^ env.items()}
+        self._exports = {name: os.environ.get(name) for name in {*self._exports, *changed}}
+        self.first_job = self._read_inputs(config)
+        missing = [value for value in env.values() if not os.path.isabs(value) and not os.path.isdir(value)]
+        with _recording_exports() as self._library_exports:
+            self.ready = load_libraries(config, careful)
+        if self.ready.cold != find_cold_reason(config):
+            raise Refused(self.ready.cold)
+        self._made_folders = list(filter(os.path.isdir, missing))  # such as a relative TRITON_CACHE_DIR
+        self.read = self.read.union(*READS.values())
+        parse_acts.cache_clear()
+
+    def _read_inputs(self, config: LauncherConfig) -> JobInputs:
+        if problem := apply_launch(config):
+            raise Refused(problem)
+        program, libraries = program_of(config), wanted_libraries(config, self._frameworks)
+        arguments = argv_variables(program.argv if program and libraries else [])
+        return JobInputs(libraries, dict(os.environ), arguments, set(config.secrets), describe_current_folder())
+
+    def seal(self, tmp: str) -> None:
+        """Record the files and paths that the imports depend on."""
+        self._paths = paths = RememberedPaths(os.getcwd(), tmp)
+        records = (self._environment, self._exports, *((self.first_job.environment, self._library_exports) if self.first_job else ()))
+        paths.places = [place for place in paths.places if not any(place[0] is record for record in records)]
+        if self.first_job and (_has_own_site_hook() or any(key == _TRACER for _, key, _ in paths.places)):
+            self.read |= {name for name in self.first_job.environment if not name.startswith("KEEPSTEP_")}  # we cannot see these reads
         libraries = _libraries()
-        files = {getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())} | libraries
-        self._files = {file: _stamp(file) for file in files if isinstance(file, str) and os.path.isabs(file)}
-        self._torn = any(stamp and began <= stamp[0] <= time.time_ns() for stamp in self._files.values())
-        self._thread_setters = _thread_setters(libraries)
-        self._remembered_paths = find_remembered_paths(self._folders)
+        loaded = {getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())} | libraries
+        files = [file for file in loaded if isinstance(file, str) and os.path.isabs(file) and not is_below(file, tmp)]
+        self._files = {file: _stamp(file) for file in files} | self._files
+        self._torn = any(stamp and self._began <= stamp[0] <= time.time_ns() for stamp in self._files.values())
+        self._thread_setters = [] if self.first_job else _thread_setters(libraries)
+        opened = map(os.path.realpath, Path("/proc/self/fd").iterdir())
+        self.holds_job_files = any(is_below(file, paths.cwd) for file in (*files, *opened))
 
     def outdated(self) -> bool:
         """Return whether a package was installed or removed, or a loaded file has changed, since the import began."""
-        return self._torn or _packages(self._path) != self._packages or any(_stamp(file) != was for file, was in self._files.items())
+        return self._torn or list_packages(self._path) != self._packages or any(_stamp(file) != was for file, was in self._files.items())
 
-    def enter_job(self, env: Mapping[str, str], cwd: str) -> None:
-        """In a fork, take the job's environment and folders. Raises OSError."""
+    def accept_job(self, env: Mapping[str, str], config: LauncherConfig) -> None:
+        """In a fork, continue as if this job had done the imports. Raises Refused and OSError."""
+        self.enter(env, config.cwd)
+        if self.first_job is None or self.ready is None:
+            if reason := refusal(env, self._environment, self.read):
+                raise Refused(reason)
+            return
+        depends_on_code = any(not reason.endswith(NOT_INHERITED) for reason in self.ready.left_to_ranks.values())
+        if os.getcwd() != self._paths.cwd and (self.holds_job_files or depends_on_code or not self._paths.is_movable):
+            raise Refused("the imports depend on the folder of another job")
+        self._compare_variables(env, self._environment)
+        self._compare_inputs(self._read_inputs(config), self.first_job)
+        self._export(self._library_exports)
+        if find_cold_reason(config) != self.ready.cold:
+            raise Refused("the script would notice the imports of another job")
+        for folder in self._made_folders:
+            os.makedirs(folder, exist_ok=True)
+
+    def _compare_inputs(self, job: JobInputs, first: JobInputs) -> None:
+        if (job.libraries, job.secrets, job.folder) != (first.libraries, first.secrets, first.folder):
+            raise Refused("the job has other imports, secrets or settings files")
+        if any(name in self.read for name, _ in job.arguments.items() ^ first.arguments.items()):
+            raise Refused("an import has read other arguments")
+        exported = {name: job.environment[name] for name in self._exports if name in job.environment}
+        self._compare_variables(job.environment, first.environment | exported)  # now with the settings of `accelerate launch`
+
+    def _compare_variables(self, job: Mapping[str, str], first: dict[str, str]) -> None:
+        if "PYTHONPATH" in first:  # ``sys.path`` has moved too
+            first = first | {"PYTHONPATH": self._paths.translate(first["PYTHONPATH"])}
+        if names := differences(job, first, self.read):
+            raise Refused(f"the imports have seen another {', '.join(names[:5])}")
+
+    def enter(self, env: Mapping[str, str], cwd: str) -> None:
+        """In a fork, take these variables and folders. Raises OSError."""
         os.chdir(cwd)
-        _replace_environment(env)
+        os.environ.clear()
+        os.environ.update(env)
         tempfile.tempdir = None
-        cwd, tmp = os.getcwd(), tempfile.gettempdir()
+        self._paths.move(os.getcwd(), tempfile.gettempdir())
         tempfile.tempdir = None  # a script may still choose another
+        self._export(self._exports)
 
-        def moved(path: str) -> str:
-            return path.replace(self._folders[0], cwd).replace(self._folders[1], tmp)
+    def _export(self, exports: Mapping[str, str | None]) -> None:
+        for name, value in exports.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = self._paths.translate(value)
 
-        os.environ.update({name: moved(value) for name, value in self._exported.items()})
-        for attributes, name, path in self._remembered_paths:
-            attributes[name] = moved(path)
+    def show_marks(self, env: Mapping[str, str]) -> None:
+        """Show KeepStep's variables in /proc, where sweeps look for a job's processes, and erase those of another job. Raises OSError."""
+        marks = b"".join(os.fsencode(f"\0{name}={value}") for name, value in env.items() if name.startswith("KEEPSTEP_"))
+        address = self._proc_environment
+        for entry in Path("/proc/self/environ").read_bytes().split(b"\0"):
+            name, _, value = os.fsdecode(entry).partition("=")
+            if name == MARK_ROOM:
+                ctypes.memmove(address + len(name) + 1, marks.rjust(MARK_ROOM_BYTES), MARK_ROOM_BYTES)
+            elif env.get(name) != value and name not in MAY_DIFFER:
+                ctypes.memmove(address, b"_=".ljust(len(entry)), len(entry))  # readers stop at an empty entry
+            address += len(entry) + 1
+        if marks not in Path("/proc/self/environ").read_bytes():
+            raise OSError("/proc does not show the job's marks")
 
     def renew(self) -> None:
-        """In the job's launcher, size the thread pools, and draw the random values that no two jobs may share."""
-        threads = int(os.environ[THREADS])
-        for name, setter in self._thread_setters if threads > 1 else ():  # the import had one
+        """In a fork, size the thread pools, and draw the random values that no two jobs may share."""
+        for name, setter in self._thread_setters if os.environ.get(THREADS) != "1" else ():  # the import had one
+            threads = int(os.environ[THREADS])
             setter(min(threads, len(os.sched_getaffinity(0))) if name in _OPENBLAS else threads)
-        if "multiprocessing" in sys.modules:
-            sys.modules["multiprocessing"].current_process().authkey = os.urandom(32)
-        if (after_fork := FRAMEWORKS[self._framework].after_fork) is not None:
+        for module in sys.modules.keys() & {"multiprocessing", "multiprocess"}:
+            sys.modules[module].current_process().authkey = os.urandom(32)
+        if self.first_job is None and (after_fork := FRAMEWORKS[self._framework].after_fork) is not None:
             pkgutil.resolve_name(after_fork)()
 
 
-def _replace_environment(env: Mapping[str, str]) -> None:
-    """Replace all variables, and show KeepStep's own in /proc, where sweeps look for a job's processes. Raises OSError."""
+@contextlib.contextmanager
+def _recording_exports() -> Iterator[dict[str, str | None]]:
+    """Yield a dict that gets the variables that the block changes. None: it has removed that one."""
+    exports: dict[str, str | None] = {}
+    before = dict(os.environ)
+    os.environ[_TRACER] = os.environ["TMPDIR"]
+    yield exports
+    os.environ.pop(_TRACER, None)
+    exports.update({name: os.environ.get(name) for name, _ in before.items() ^ os.environ.items()})
+
+
+def initial_environment() -> dict[str, str]:
+    """Return the variables with which this interpreter has started, before Python or a site hook could change them."""
+    entries = os.fsdecode(Path("/proc/self/environ").read_bytes()).split("\0")
+    return dict(entry.split("=", 1) for entry in entries if "=" in entry)
+
+
+def _has_own_site_hook() -> bool:
+    """Return whether PYTHONPATH has brought code that ran before we could watch it."""
+    file = getattr(sys.modules.get("sitecustomize"), "__file__", None) or ""
+    return any(is_below(file, os.path.abspath(folder)) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep))
+
+
+def _locate_proc_environment() -> int:
+    """Return the address of the memory that /proc shows as our environment."""
     getenv = ctypes.CDLL(None).getenv
     getenv.restype = ctypes.c_void_p
-    room = getenv(MARK_ROOM.encode())
-    os.environ.clear()
-    os.environ.update(env)
-    marks = b"".join(os.fsencode(f"\0{name}={value}") for name, value in env.items() if name.startswith("KEEPSTEP_"))
-    ctypes.memmove(room, marks.rjust(MARK_ROOM_BYTES), MARK_ROOM_BYTES)
-    if marks not in Path("/proc/self/environ").read_bytes():
-        raise OSError("/proc does not show the job's marks")
-
-
-def _packages(path: list[str]) -> set[Path]:
-    return {entry for folder in path for pattern in ("*-info", "*.pth") for entry in Path(folder).glob(pattern)}
+    shown, key = Path("/proc/self/environ").read_bytes(), f"{MARK_ROOM}=".encode()
+    start = int(getenv(MARK_ROOM.encode())) - shown.index(key) - len(key)
+    if ctypes.string_at(start, len(shown)) != shown:
+        raise OSError("a site hook has moved the environment")
+    return start
 
 
 def _stamp(file: str) -> tuple[int, int, int] | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 
 from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.launcher.cold_start import READ_AT_IMPORT
@@ -17,14 +18,17 @@ READ_EARLY = (
 )
 # A fork applies the first two itself. A GPU runtime reads the others when it starts, which is never before a fork: see ``unusable``.
 MAY_DIFFER = (THREADS, "TMPDIR", *NO_GPUS)
-MOST_OF_RUNTIMES = 4  # on a node, besides those of its own Python
+# Libraries read these in native code, in a subprocess or by a scan of all variables, so we do not see it.
+READ_BY_LIBRARIES = ("FSSPEC_", "ARROW_", "JE_", "MIMALLOC_", "RUST_", "RAYON_", "TRITON_", "PATH", "HOME", *NO_GPUS)
+JOB_MARKS = ("KEEPSTEP_GROUP", "KEEPSTEP_AGENT_PID")  # a process with these ends with its job
+BUDGET_SHARE, LEAST_BUDGET_BYTES = 0.1, 4 * 2**30  # of a machine's memory, for all warm launchers of a node
 STUCK_S = 600.0  # for an import
 QUIET_CPU_PERCENT = 50
 ROOMY_MEMORY_PERCENT, SHORT_MEMORY_PERCENT = 75, 90  # in use
 
 
 def refusal(job: Mapping[str, str], warm: Mapping[str, str], read: Collection[str] = ()) -> str | None:
-    """Return why a job cannot use a warm launcher; None if it can. Never shows a value.
+    """Return why a job cannot use a warm launcher that has imported without a job; None if it can. Never shows a value.
 
     ``job``, ``warm``: the environments of the two launchers. ``read``: variables that the warm launcher saw its imports read."""
     if job.get(OPTIONAL_PATCHES_VARIABLE) == "0":
@@ -40,6 +44,21 @@ def refusal(job: Mapping[str, str], warm: Mapping[str, str], read: Collection[st
     return None
 
 
+def differences(job: Mapping[str, str], first: Mapping[str, str], read: Collection[str]) -> list[str]:
+    """Return the variables that keep a job from using what was imported for the ``first`` job.
+
+    A variable that only one of them has counts even if we saw no read. GPUs and threads count too, because libraries remember them."""
+    different = {name for name, _ in job.items() ^ first.items()} - {"TMPDIR"}
+    one_sided = {name for name in job.keys() ^ first.keys() if not name.startswith("KEEPSTEP_")}
+    unseen = (*READ_EARLY, *READ_BY_LIBRARIES, OPTIONAL_PATCHES_VARIABLE)
+    return sorted(name for name in different if name in read or name in one_sided or name.startswith(unseen))
+
+
+def import_environment(job: Mapping[str, str], tmp: str) -> dict[str, str]:
+    """Return the variables with which a warm launcher imports for a job, which it must outlive."""
+    return {name: value for name, value in job.items() if name not in JOB_MARKS} | {"TMPDIR": tmp}
+
+
 def unusable(framework: str, read: Collection[str]) -> str | None:
     """Return why no job can use a warm launcher whose imports have ``read`` these variables; None if jobs can.
 
@@ -48,15 +67,27 @@ def unusable(framework: str, read: Collection[str]) -> str | None:
     return name and f"a plugin reads {name} while {framework} loads, and each job has other GPUs"
 
 
-def to_end(wanted: Collection[str], importing_s: Mapping[str, float], memory_percent: float) -> list[str]:
-    """Return the frameworks whose warm launchers must end. ``importing_s``: by running launcher; 0 once it is ready."""
-    short = memory_percent >= SHORT_MEMORY_PERCENT
-    return [name for name, seconds in importing_s.items() if short or name not in wanted or seconds > STUCK_S]
+@dataclass(frozen=True)
+class WarmState:
+    """A running warm launcher. ``used_at``: Unix time of its start or its last fork. ``importing_s``: 0 once it is ready."""
+
+    framework: str
+    used_at: float
+    resident_bytes: int
+    importing_s: float = 0.0
 
 
-def runtimes_to_end(used_at: Mapping[str, float], memory_percent: float) -> list[str]:
-    """Return the warm launchers of jobs' runtimes that must end. ``used_at``: when a job last asked each one."""
-    return sorted(used_at, key=used_at.__getitem__, reverse=True)[0 if memory_percent >= SHORT_MEMORY_PERCENT else MOST_OF_RUNTIMES :]
+def to_end(running: Sequence[WarmState], allowed: Collection[str], machine_bytes: int, memory_percent: float) -> list[WarmState]:
+    """Return the warm launchers that must end. Those that were used last stay, as far as they fit the budget."""
+    if memory_percent >= SHORT_MEMORY_PERCENT:
+        return list(running)
+    room, ended = max(LEAST_BUDGET_BYTES, BUDGET_SHARE * machine_bytes), []
+    for one in sorted(running, key=lambda one: (one.importing_s > 0, one.used_at), reverse=True):  # a job waits for an import
+        if one.framework not in allowed or one.importing_s > STUCK_S or one.resident_bytes > room:
+            ended.append(one)
+        else:
+            room -= one.resident_bytes
+    return ended
 
 
 def to_start(wanted: Sequence[str], ready: Mapping[str, bool], has_jobs: bool, cpu_percent: float, memory_percent: float) -> str | None:

@@ -134,12 +134,20 @@ class Killed(Report):
 
 @dataclass(frozen=True)
 class StartLauncher(Message):
-    """``config``: the file with a LauncherConfig. ``errors``: the file for the launcher's own output."""
+    """``config``: the file with a LauncherConfig. ``errors``: the file for the launcher's own output.
+
+    ``home``: the folder of a new warm launcher, if the job needs more imports. Empty: the job's launcher does them."""
 
     env: dict[str, str] = field(repr=False)
     cwd: str
     config: str
     errors: str
+    home: str = ""
+
+
+@dataclass(frozen=True)
+class LauncherImporting(Message):
+    """A warm launcher now imports the job's libraries in the request's ``home``. Ask that one."""
 
 
 @dataclass(frozen=True)

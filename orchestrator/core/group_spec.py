@@ -72,6 +72,7 @@ def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
     resume = None if spec.restart.resume is None else _section(ResumePolicy, spec.restart.resume)
     return GroupSpec(
         job_id=job.id,
+        project=job.project,
         attempt=attempt.number,
         framework=spec.framework,
         strategy=spec.strategy,

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.workers.local_ranks import ranked
+from tests.workers.local_ranks import end_warm_launchers, ranked
 from workers.agent.warm_launchers import WarmLauncher
 
 TRAINS = """
@@ -33,8 +33,7 @@ def warm_launcher(home: Path, framework: str = "pytorch") -> Iterator[WarmLaunch
     try:
         yield launcher
     finally:
-        if (process := launcher.process()) is not None:
-            process.kill()
+        end_warm_launchers(launcher.home.parent)
 
 
 def run_job(home: Path, script: str, warm: WarmLauncher | None = None, framework: str = "pytorch", **changes: Any) -> tuple[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import uuid
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -13,6 +14,7 @@ from keepstep.protocol.report import Source
 from tests.workers.make import spec
 from workers.agent.network_interface import LOOPBACK
 from workers.agent.ranks import Ranks
+from workers.agent.warm_inventory import find_process
 from workers.agent.warm_launchers import WarmLauncher
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import RankReport
@@ -22,6 +24,12 @@ from workers.system.processes import make_folders, node_mark, sweep, temporary_f
 
 NO_SECRETS = Secrets()
 Seen = TypeVar("Seen")
+
+
+def end_warm_launchers(folder: Path) -> None:
+    for home in folder.glob("*"):
+        if (process := find_process(home, os.geteuid())) is not None:
+            process.kill()
 
 
 class Ranked:

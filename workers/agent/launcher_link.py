@@ -63,7 +63,7 @@ class LauncherLink:
     def is_open(self) -> bool:
         return self._socket is not None
 
-    def start(self, runtime: Runtime, config: LauncherConfig, env: dict[str, str], warm: WarmLauncher | None) -> None:
+    def start(self, runtime: Runtime, config: LauncherConfig, env: dict[str, str], warm: WarmLauncher | None, project: str) -> None:
         """Start the launcher in ``config.cwd``, as a fork of ``warm`` if possible. Raises OSError."""
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         for end in (ours, theirs):
@@ -80,15 +80,16 @@ class LauncherLink:
             with theirs:
                 self.process = _start_cold(runtime, theirs, request)
         else:
-            self._starting = asyncio.create_task(self._start_warm(warm, theirs, request))
+            self._starting = asyncio.create_task(self._start_warm(warm, theirs, request, project))
             self._starting.add_done_callback(lambda _: theirs.close())
         self._socket = ours
         self._closed.clear()
         asyncio.get_running_loop().add_reader(ours.fileno(), self._receive)
 
-    async def _start_warm(self, warm: WarmLauncher, theirs: socket.socket, request: StartLauncher) -> None:
+    async def _start_warm(self, warm: WarmLauncher, theirs: socket.socket, request: StartLauncher, project: str) -> None:
         try:
-            self.process = await warm.fork(theirs, request)
+            self.process = await warm.fork(theirs, request, project)
+            self.not_warm = self.process.not_warm
         except NotWarm as reason:
             self.not_warm = str(reason)
             with contextlib.suppress(OSError):  # counts as an exit; the next start is cold and raises it

@@ -145,7 +145,7 @@ class Ranks:
         self._node_variables = self.runtime.variables_inside(self._launcher_environment({}, cwd)) | {"PWD": str(cwd)}
         self.job_variables = Expansion(self.spec.env, self._node_variables).values
         env = self._launcher_environment(self.job_variables, cwd)
-        self._link.start(self.runtime, config, env, None if self._early_exits else self.warm)
+        self._link.start(self.runtime, config, env, None if self._early_exits else self.warm, self.spec.project or self.spec.job_id)
         self.cwd, self.launcher_variables = cwd, env
         self._never_forked = True
         self.saved = str(saved_folder(cwd))

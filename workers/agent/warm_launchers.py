@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import os
 import signal
 import socket
-import struct
 import subprocess
 import time
+from dataclasses import replace
+from hashlib import blake2b
 from pathlib import Path
 
 import psutil
@@ -22,13 +22,14 @@ from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.launcher.launcher import START_SCRIPT
 from keepstep.launcher.process_tree import not_adopting
 from keepstep.launcher.warm_imports import MARK_ROOM, MARK_ROOM_BYTES
-from keepstep.launcher.warm_launcher import LOCK, RAYLETS, SOCKET, UNUSABLE, is_same_user, socket_path
-from keepstep.launcher.warm_rules import THREADS, refusal, runtimes_to_end
+from keepstep.launcher.warm_launcher import CAREFUL, LOG, OUTDATED, RAYLETS, SOCKET, UNUSABLE, is_same_user, make_home, socket_path
+from keepstep.launcher.warm_rules import STUCK_S, THREADS, import_environment, refusal
 from keepstep.protocol import VersionMismatch
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
     LauncherExited,
     LauncherForked,
+    LauncherImporting,
     LauncherRefused,
     Message,
     StartLauncher,
@@ -37,6 +38,7 @@ from keepstep.protocol.messages import (
 )
 from workers.agent.rank_environment import node_environment
 from workers.agent.ray_settings import copy_parent_settings
+from workers.agent.warm_inventory import find_process, last_use, trim_launchers
 from workers.preparation.runtime import NODE_RUNTIME, Runtime
 from workers.system.background import in_thread
 from workers.system.memory_limits import LauncherCgroups
@@ -44,16 +46,23 @@ from workers.system.private_files import make_private
 from workers.system.processes import CLUSTER_MARK, TMP
 from workers.system.unix_users import own
 
-IMPORT_S = 60.0  # no job waits for a warm launcher that has imported for longer
+IMPORT_S = 60.0  # no job waits for a base launcher that has imported for longer
 IMPORT_POLL_S = 0.02
 FORK_S = 30.0  # it first checks thousands of files, which is slow on network storage but never slower than importing them
 REAP_S = 5.0
 FAILURES = (OSError, psutil.Error, subprocess.SubprocessError)
-_FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
 
 
 class NotWarm(Exception):
     """The job's launcher has to start cold. The message says why."""
+
+
+class Mismatch(NotWarm):
+    """The warm launcher works, but its imports do not fit the job."""
+
+
+class _Importing(NotWarm):
+    """See LauncherImporting."""
 
 
 def node_folder() -> Path:
@@ -69,27 +78,12 @@ def node_folder() -> Path:
     return Path(_global_node.get_session_dir_path()).resolve() / name
 
 
-def _process(home: Path) -> psutil.Process | None:
-    with contextlib.suppress(FileNotFoundError, psutil.NoSuchProcess), open(home / LOCK) as lock:
-        kind, *_, pid = _FLOCK.unpack(fcntl.fcntl(lock, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)))
-        return psutil.Process(pid) if kind != fcntl.F_UNLCK and pid > 0 else None
-    return None
-
-
-def limit_runtimes(folder: Path, memory_percent: float = 0.0) -> None:
-    """End the warm launchers of jobs' runtimes that a node should not keep. Running jobs do not need them. Raises FAILURES."""
-    running = {str(home): process for home in folder.parent.glob(f"{folder.name}-*/*") if (process := _process(home)) is not None}
-    used_at = {home: max((mark.stat().st_mtime for mark in Path(home, RAYLETS).iterdir()), default=0.0) for home in running}
-    for home in runtimes_to_end(used_at, memory_percent):
-        with contextlib.suppress(psutil.NoSuchProcess):
-            running[home].kill()
-
-
 class ForkedLauncher:
     """A job's launcher that is not our child. It has the methods of ``subprocess.Popen`` that an agent needs."""
 
     def __init__(self, process: psutil.Process, reaper: socket.socket) -> None:
         self.pid, self._process, self._reaper = process.pid, process, reaper
+        self.not_warm: str | None = None  # why the framework had to be imported for this job
         self._code: int | None = None
 
     def kill(self) -> None:
@@ -106,16 +100,31 @@ class ForkedLauncher:
         return self._code
 
 
-class WarmLauncher:
-    """The warm launcher of one framework and runtime, running or not. ``folder``: see ``node_folder``. Methods raise FAILURES."""
+def register_node(folder: Path) -> None:
+    """Let the warm launchers in ``folder`` live as long as our parent, the raylet. Raises OSError."""
+    make_private(folder)
+    make_private(folder / RAYLETS)
+    (folder / RAYLETS / str(os.getppid())).touch()
 
-    def __init__(self, folder: Path, framework: str, runtime: Runtime = NODE_RUNTIME, cgroups: LauncherCgroups | None = None) -> None:
-        self._cgroups = cgroups
+
+def _digest(*values: str | None) -> str:
+    return blake2b(repr(values).encode(), digest_size=8).hexdigest()
+
+
+class WarmLauncher:
+    """A warm launcher, running or not. ``folder``: see ``node_folder``. Methods raise FAILURES.
+
+    It is the base launcher of a framework and runtime, unless it has the ``name`` of one that imports for a job."""
+
+    def __init__(
+        self, folder: Path, framework: str, runtime: Runtime = NODE_RUNTIME, cgroups: LauncherCgroups | None = None, name: str = ""
+    ) -> None:
+        self._cgroups, self._framework = cgroups, framework
         self.runtime, self._folder = runtime, folder
-        self.home = (folder if runtime == NODE_RUNTIME else folder.with_name(f"{folder.name}-{runtime.key}")) / framework
+        self.home = folder / (name or (framework if runtime == NODE_RUNTIME else f"{framework}-{runtime.key}"))
 
     def process(self) -> psutil.Process | None:
-        return _process(self.home)
+        return find_process(self.home, os.geteuid())
 
     @property
     def is_ready(self) -> bool:
@@ -128,20 +137,17 @@ class WarmLauncher:
             return f"{(self.home / UNUSABLE).read_text()}; after you fix that, delete {self.home / UNUSABLE} on the node"
         return None
 
-    def register_node(self) -> None:
-        """Let it live as long as our parent, the raylet."""
-        for folder in (self.home.parent, *(self.home / name for name in ("", RAYLETS, "work", "tmp"))):
-            make_private(folder)
-        (self.home / RAYLETS / str(os.getppid())).touch()
-
-    def start(self) -> None:
-        """Start it, after ``register_node``. Does not wait for its imports."""
-        with open(self.home / "log", "wb") as log, not_adopting():
+    def start(self, job: StartLauncher | None = None) -> None:
+        """Start it in a new interpreter, to import for ``job`` or as a base launcher. Does not wait for its imports."""
+        register_node(self._folder)
+        make_home(self.home)
+        env = import_environment(job.env if job else self._environment(), str(self.home / "tmp"))
+        with open(self.home / LOG, "wb") as log, not_adopting():
             subprocess.run(
                 self.runtime.command(START_SCRIPT, "warm", str(self.home)),
-                env=self._environment(),
-                cwd=self.home / "work",
-                stdin=subprocess.DEVNULL,
+                env=env | {MARK_ROOM: " " * MARK_ROOM_BYTES},
+                cwd=job.cwd if job else self.home / "work",
+                input=Path(job.config).read_bytes() if job else b"",
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
@@ -157,40 +163,95 @@ class WarmLauncher:
 
     def _environment(self) -> dict[str, str]:
         node = {name: value for name, value in node_environment(os.environ, self.runtime).items() if name not in NO_GPUS}
-        return node | {THREADS: "1", "TMPDIR": str(self.home / "tmp"), MARK_ROOM: " " * MARK_ROOM_BYTES}
+        return node | {THREADS: "1"}
 
-    async def fork(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
-        """Return a launcher that serves ``link``. Raises NotWarm, and then ``link`` is unused."""
-        if (reason := refusal(request.env, self._environment())) is not None:
-            raise NotWarm(reason)
+    async def fork(self, link: socket.socket, request: StartLauncher, project: str) -> ForkedLauncher:
+        """Return a launcher that serves ``link``, as a fork of this base launcher or of one with the job's libraries.
+
+        Raises NotWarm, and then ``link`` is unused."""
+        family = f"{self._framework}-{_digest(project, self.runtime.key)}-"
+        own = self._sibling(family + _digest(*map(request.env.get, ("KEEPSTEP_JOB_ID", *NO_GPUS))))
         try:
-            await self._until_ready()
-            async with asyncio.timeout(FORK_S):
-                return await self._ask(link, request)
-        except TimeoutError:
-            with contextlib.suppress(*FAILURES):  # or every later job would wait too
-                if (process := self.process()) is not None:
-                    process.kill()
-            raise NotWarm(f"the warm launcher did not answer within {FORK_S:g} s, so KeepStep ended it") from None
+            register_node(self._folder)
+            for home in sorted(self._folder.glob(f"{family}*"), key=last_use, reverse=True):
+                if (other := self._sibling(home.name)).is_ready:
+                    with contextlib.suppress(NotWarm, *FAILURES):
+                        return await other._fork_when_ready(link, request)
+                    if home == own.home:
+                        await own._end()
+            return await self._import_and_fork(own, link, request)
         except FAILURES as error:
             raise NotWarm(f"the warm launcher cannot be used: {error}") from error
 
-    async def _until_ready(self) -> None:
-        """Start it if necessary. To wait for its import takes no longer than our own would, and the next job profits."""
-        self.register_node()
+    def _sibling(self, name: str) -> WarmLauncher:
+        return WarmLauncher(self._folder, self._framework, self.runtime, self._cgroups, name)
+
+    async def _import_and_fork(self, own: WarmLauncher, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
+        """Let ``own`` import what this one lacks. To wait for that takes hardly longer than our own import, and the next job profits."""
+        if (mismatch := refusal(request.env, self._environment())) is None:
+            await self._ensure_started()
+            try:
+                return await self._fork_when_ready(link, replace(request, home="" if own.unusable else str(own.home)), IMPORT_S)
+            except _Importing:
+                pass
+            except Mismatch as reason:
+                mismatch = str(reason)
+        try:
+            if mismatch is not None:
+                await own._ensure_started(request)
+            launcher = await own._fork_first(link, request)
+        except (NotWarm, *FAILURES):
+            if mismatch is not None:
+                raise NotWarm(mismatch) from None
+            return await self._fork_when_ready(link, request, IMPORT_S)  # it imports the libraries itself, and reports their problems
+        launcher.not_warm = mismatch
+        return launcher
+
+    async def _fork_first(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
+        """Fork for the job for which it is importing."""
+        await in_thread(trim_launchers, self._folder)
+        try:
+            await self._until_ready(STUCK_S)
+        except NotWarm:
+            if not (self.home / CAREFUL).exists():
+                raise
+            await self._ensure_started(request)
+        return await self._fork_when_ready(link, request)
+
+    async def _ensure_started(self, job: StartLauncher | None = None) -> None:
         if self.process() is None and self.unusable is None:
-            await in_thread(self.start)
-            await in_thread(limit_runtimes, self._folder)
+            await in_thread(self.start, job)
+            await in_thread(trim_launchers, self._folder)
+
+    async def _end(self) -> None:
+        with contextlib.suppress(*FAILURES):
+            if (process := self.process()) is not None:
+                process.kill()
+                for _ in range(int(REAP_S / IMPORT_POLL_S)):
+                    if self.process() != process:
+                        break
+                    await asyncio.sleep(IMPORT_POLL_S)
+
+    async def _fork_when_ready(self, link: socket.socket, request: StartLauncher, import_s: float = STUCK_S) -> ForkedLauncher:
+        await self._until_ready(import_s)
+        try:
+            async with asyncio.timeout(FORK_S):
+                return await self._ask(link, request)
+        except TimeoutError:
+            await self._end()  # or every later job would wait too
+            raise NotWarm(f"the warm launcher did not answer within {FORK_S:g} s, so KeepStep ended it") from None
+
+    async def _until_ready(self, import_s: float) -> None:
         while (process := self.process()) is not None:
             if process.status() == psutil.STATUS_STOPPED:
                 process.kill()
                 raise NotWarm("the warm launcher was frozen, so KeepStep ended it")
             if self.is_ready:
                 return
-            if time.time() - process.create_time() > IMPORT_S:
-                raise NotWarm(f"the warm launcher has been importing for more than {IMPORT_S:g} s")
+            if time.time() - process.create_time() > import_s:
+                raise NotWarm(f"the warm launcher has been importing for more than {import_s:g} s")
             await asyncio.sleep(IMPORT_POLL_S)
-        raise NotWarm(self.unusable or f"the warm launcher exited; see {self.home / 'log'} on the node")
+        raise NotWarm(self.unusable or f"the warm launcher exited; see {self.home / LOG} on the node")
 
     async def _ask(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
@@ -202,6 +263,7 @@ class WarmLauncher:
             connection.send(encode(request))
             answer = await _forked(connection)
             launcher = psutil.Process(answer.pid)
+            os.utime(self.home)
             for pid in (answer.pid, answer.reaper):
                 copy_parent_settings(pid)
                 if self._cgroups is not None:
@@ -221,5 +283,7 @@ async def _forked(connection: socket.socket) -> LauncherForked:
         case LauncherForked():
             return answer
         case LauncherRefused(reason):
-            raise NotWarm(reason)
+            raise NotWarm(reason) if reason == OUTDATED else Mismatch(reason)
+        case LauncherImporting():
+            raise _Importing
     raise NotWarm("the fork of the warm launcher exited")

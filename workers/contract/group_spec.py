@@ -161,6 +161,7 @@ class GroupSpec:
     inherits: tuple[int, int] | None = None  # nodes may have kept the snapshots of this (attempt, generation), or of a later one
     roles: tuple[str, ...] = ()  # by rank, the training ones first; empty: all ranks train
     warm: bool = False  # its launchers may be forks of warm launchers
+    project: str = ""  # its jobs share the warm launchers that hold libraries
     runtime: RuntimeSpec | None = None  # None: the node's own
     inputs: tuple[InputSpec, ...] = ()
     parent_url: str | None = None  # folder of the job that this one retries

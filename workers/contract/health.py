@@ -66,12 +66,24 @@ class GpuUsage:
 
 
 @dataclass(frozen=True)
+class WarmPolicy:
+    """``frameworks``: those that may have warm launchers. ``ahead``: idle nodes import them before a job asks."""
+
+    frameworks: tuple[str, ...] = ()
+    ahead: bool = False
+
+
+NO_WARMING = WarmPolicy()
+
+
+@dataclass(frozen=True)
 class WarmUsage:
-    """A warm launcher. ``ready``: it has imported its framework. ``memory_mb``: resident MiB, much of it shared with running jobs."""
+    """A warm launcher. ``ready``: it has finished its imports. ``memory_mb``: resident MiB, much of it shared with running jobs."""
 
     framework: str
     ready: bool
     memory_mb: int
+    libraries: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,6 @@ import itertools
 import os
 import threading
 import time
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from importlib.util import find_spec
@@ -14,7 +13,17 @@ from importlib.util import find_spec
 from keepstep.accelerators.vendors import NVIDIA, node_vendor
 from workers.agent.tcp_ports import PortBlock
 from workers.agent.warm_launchers import node_folder
-from workers.contract.health import RECORDED_MARK, CheckLevel, CheckResult, Condition, GpuUsage, HealthAction, HealthReport, Usage
+from workers.contract.health import (
+    RECORDED_MARK,
+    CheckLevel,
+    CheckResult,
+    Condition,
+    GpuUsage,
+    HealthAction,
+    HealthReport,
+    Usage,
+    WarmPolicy,
+)
 from workers.health import tracking
 from workers.health.check_runner import CheckRunner, Rendezvous
 from workers.health.coverage import list_unavailable_checks
@@ -41,9 +50,9 @@ class Answer:
 class NodeMonitor:
     """``storage``: the installation's. ``memory``: from the last report of this node. Every ``now`` is the server's time. Thread-safe."""
 
-    def __init__(self, config: HealthConfig, storage: str, memory: str = "", warm: Sequence[str] | None = None) -> None:
+    def __init__(self, config: HealthConfig, storage: str, memory: str = "", warm: WarmPolicy | None = None) -> None:
         """``warm``: the frameworks to keep warm; None outside of Ray, and on a node that runs no jobs."""
-        self._warming, self._tending = None if warm is None else Warming(node_folder(), warm), Calls(1)
+        self._warming, self._tending = None if warm is None else Warming(node_folder(), warm.frameworks, warm.ahead), Calls(1)
         self._config, self._storage, self._memory = config, storage, load(memory)
         self._real = RealDevice(config.probe_timeout_seconds, storage)
         self._has_torch = find_spec("torch") is not None
@@ -63,7 +72,7 @@ class NodeMonitor:
             self._play(recording, now)
             if self._warming is not None:
                 with suppress(TimeoutError, RuntimeError):  # the last call still runs, or no thread is left
-                    self._tending.begin(self._warming.tend, _usage(self._real.latest))
+                    self._tending.begin(self._warming.tend, _usage(self._real.latest), awaits_repair)
             return self._answer(now)
 
     def _play(self, recording: Recording | None, now: float) -> None:

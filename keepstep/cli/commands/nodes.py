@@ -260,7 +260,11 @@ def _labels(found: Node) -> str | None:
 
 def _warm(found: Node) -> str:
     launchers = found["usage"]["warm_launchers"] if found["usage"] else []
-    return ", ".join(f"{one['framework']} ({one['memory_mb']} MiB{'' if one['ready'] else ', importing'})" for one in launchers)
+    shown = []
+    for one in launchers:
+        imports = " + ".join([one["framework"], *one.get("libraries", [])])
+        shown.append(f"{imports} ({one['memory_mb']} MiB{'' if one['ready'] else ', importing'})")
+    return ", ".join(shown)
 
 
 def _condition(c: Condition) -> list[tuple[str, Any]]:

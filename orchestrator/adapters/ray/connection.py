@@ -22,6 +22,7 @@ from orchestrator.core.scheduling.demand import Demand
 from orchestrator.errors import ClusterGone, Unavailable
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
+from workers.contract.health import NO_WARMING, WarmPolicy
 from workers.contract.messages import Grant
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
@@ -72,7 +73,7 @@ class Outage:
 class RayCluster:
     """Implements the ports Groups and Nodes with the driver that is connected now."""
 
-    def __init__(self, home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, warm: tuple[str, ...] = ()) -> None:
+    def __init__(self, home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, warm: WarmPolicy = NO_WARMING) -> None:
         """``log`` receives the driver's output. ``wake`` is set when an observed group has news or the connection is back."""
         self._home, self._namespace, self._log, self._wake, self._warm = home, namespace, log, wake, warm
         self._driver: Driver | None = None
@@ -212,7 +213,7 @@ class RayCluster:
 
 @contextmanager
 def connected(
-    home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, required: bool = True, warm: tuple[str, ...] = ()
+    home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, required: bool = True, warm: WarmPolicy = NO_WARMING
 ) -> Iterator[RayCluster]:
     """Connect, and stay connected until the context ends. Raises Unavailable if the first try fails and is ``required``."""
     cluster = RayCluster(home, namespace, log, wake, warm)

@@ -66,7 +66,7 @@ def main() -> None:
         calls: dict[str, Callable[..., Any]] = {"nodes": partial(_nodes, nodes), "ask_for": nodes.ask_for}
         calls |= {name: getattr(groups, name) for name in LIMITS_S if name not in calls}
         monitors = RayMonitors(here=bool(cluster.here), warm=cluster.warm)
-        if cluster.warm:
+        if cluster.warm.frameworks:
             IdleWorkers(leads=monitors.are_wanted)
         calls |= {name: getattr(monitors, name) for name in MONITOR_LIMITS_S}
         responses.send(0, True, None)

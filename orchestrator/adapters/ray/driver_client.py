@@ -24,6 +24,7 @@ from typing import Any
 import psutil
 
 from orchestrator.errors import Unavailable
+from workers.contract.health import NO_WARMING, WarmPolicy
 from workers.system.private_files import private_file
 
 _EXITED = "ray: the driver process exited; KeepStep is starting a new one"
@@ -50,7 +51,7 @@ class ClusterAddress:
     variables: dict[str, str]
     namespace: str
     here: dict[str, str] = field(default_factory=dict)
-    warm: tuple[str, ...] = ()
+    warm: WarmPolicy = NO_WARMING
 
 
 class Driver:

@@ -32,6 +32,7 @@ from orchestrator.errors import LeaseLost, Unavailable
 from workers.agent.address import NodeGone
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec
+from workers.contract.health import WarmPolicy
 from workers.contract.messages import Grant, NodePlace, StaleServer
 from workers.contract.names import JOB, agent_name, coordinator_name, group_key
 from workers.contract.profiles import Profile
@@ -63,7 +64,7 @@ class RayGroups:
 
     Calls to coordinators name their arguments. Ray cannot load the class of an older one, and then refuses positional ones."""
 
-    def __init__(self, wake: Callable[[], None], namespace: str, here: bool, warm: tuple[str, ...]) -> None:
+    def __init__(self, wake: Callable[[], None], namespace: str, here: bool, warm: WarmPolicy) -> None:
         """``here``: the whole cluster runs on this machine, so orphans can be cleaned up without Ray tasks."""
         self._wake, self._warm = wake, warm
         self._reservations: tuple[list[str], float] = [], 0.0  # their names, and until when these serve
@@ -138,7 +139,7 @@ class RayGroups:
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
         if spec.unix_user and not spec.unix_user.optional:
             check_certificates_for_unix_user()
-        warm = base_of(spec.framework) in self._warm
+        warm = base_of(spec.framework) in self._warm.frameworks
         answer(lambda: self._create(replace(spec, warm=warm), secrets, fence), 10.0 + NODE_S * len(spec.nodes))
 
     def _create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:

@@ -19,7 +19,7 @@ from typing import Any
 from orchestrator.adapters.ray.session import answer
 from orchestrator.core.nodes.names import HEAD, name_of_raylet
 from orchestrator.errors import Unavailable
-from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
+from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport, WarmPolicy
 from workers.health import merging, pairing, storage_proof
 from workers.health.admission import proven_offset
 from workers.health.check_runner import agreed, combined, longest_s
@@ -102,7 +102,7 @@ def pass_on_faults(gone: HealthReport, heir: HealthReport, rules: Rules) -> Heal
 class RayMonitors:
     """Needs ``session.connect``. ``here``: the whole cluster runs on this machine, so its head needs no monitor of its own."""
 
-    def __init__(self, here: bool, warm: tuple[str, ...]) -> None:
+    def __init__(self, here: bool, warm: WarmPolicy) -> None:
         self._here, self._warm = here, warm
         self._wanted: Wanted | None = None
         self._nodes: dict[str, Watched] = {}  # by id, oldest first; replaced, never changed
@@ -252,7 +252,7 @@ class RayMonitors:
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
         there = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
-        warm = self._warm if node.runs_jobs else None  # with (), a head would end the launchers that its local nodes share
+        warm = self._warm if node.runs_jobs else None  # a head must not end the launchers that its local nodes share
         memory = _memory(node, wanted)
         if node.report is None and any(sibling.gpus != node.gpus for sibling in self._machines[node.name]):
             memory = merging.forget_inventory(memory)

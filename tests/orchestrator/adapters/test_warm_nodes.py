@@ -7,6 +7,7 @@ import pytest
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.idle_workers import REFILL_DELAY_S, WORKER_START_S, Refill, refill
 from orchestrator.settings import load
+from workers.contract.health import WarmPolicy
 
 
 @pytest.mark.parametrize(
@@ -29,8 +30,8 @@ def test_a_used_worker_is_replaced_once(
 
 
 def test_the_setting(tmp_path: Path) -> None:
-    assert load(tmp_path).warm == ("pytorch", "tensorflow", "jax")
-    assert load(tmp_path, warm_frameworks="jax, pytorch").warm == ("jax", "pytorch")
-    assert load(tmp_path, warm_frameworks="off").warm == ()
-    with pytest.raises(SettingsError, match=r"warm_frameworks: .*must be all, off, or some of pytorch,"):
+    assert load(tmp_path).warm == WarmPolicy(("pytorch", "tensorflow", "jax"), ahead=False)
+    assert load(tmp_path, warm_frameworks="jax, pytorch").warm == WarmPolicy(("jax", "pytorch"), ahead=True)
+    assert load(tmp_path, warm_frameworks="off").warm == WarmPolicy(())
+    with pytest.raises(SettingsError, match=r"warm_frameworks: .*must be auto, all, off, or some of pytorch,"):
         load(tmp_path, warm_frameworks="torch")

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.launcher.warm_rules import refusal, to_end, to_start
+from keepstep.launcher.warm_rules import JOB_MARKS, WarmState, refusal, to_end, to_start
 from tests.workers.make import spec
 from workers.agent.rank_environment import launcher_environment, node_environment
+from workers.system.processes import AGENT_MARK, MARK
 
 EARLY = "MKL_NUM_THREADS OMP_PROC_BIND KMP_AFFINITY LD_PRELOAD PYTHONPATH TF_USE_LEGACY_KERAS XLA_FLAGS JAX_ENABLE_X64 CUDA_HOME TORCH_LOGS"
 
@@ -51,4 +52,14 @@ def test_which_launchers_are_started(ready: dict[str, bool], has_jobs: bool, cpu
     [(["jax"], 600, 89, []), (["jax"], 601, 10, ["jax"]), (["jax"], 0, 90, ["jax"]), ([], 0, 10, ["jax"])],
 )
 def test_which_launchers_are_ended(wanted: list[str], importing_s: int, memory: int, ended: list[str]) -> None:
-    assert to_end(wanted, {"jax": importing_s}, memory) == ended
+    assert [one.framework for one in to_end([WarmState("jax", 0, 1, importing_s)], wanted, 2**34, memory)] == ended
+
+
+@pytest.mark.parametrize(("machine_gib", "ended"), [(8, [2, 1]), (50, [1]), (1000, [])])
+def test_the_launchers_that_were_used_last_fill_the_budget(machine_gib: int, ended: list[int]) -> None:
+    running = [WarmState("jax", used_at, 2**30, importing_s=used_at == 0) for used_at in range(6)]
+    assert [one.used_at for one in to_end(running, ["jax"], machine_gib * 2**30, 50)] == ended
+
+
+def test_a_warm_launcher_drops_the_marks_that_agents_set() -> None:
+    assert JOB_MARKS == (MARK, AGENT_MARK)

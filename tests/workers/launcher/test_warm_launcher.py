@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import signal
+import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -15,10 +16,11 @@ import pytest
 
 from keepstep.frameworks.registry import WARMABLE
 from keepstep.launcher.process_tree import os_state
-from keepstep.launcher.warm_launcher import OUTDATED, RAYLETS
+from keepstep.launcher.warm_launcher import OUTDATED
 from tests.cluster.conftest import wait_for
-from tests.workers.local_ranks import ranked
-from workers.agent import warm_launchers
+from tests.workers.local_ranks import end_warm_launchers, ranked
+from workers.agent import warm_inventory, warm_launchers
+from workers.agent.warm_inventory import trim_launchers
 from workers.agent.warm_launchers import WarmLauncher
 from workers.contract.health import Usage
 from workers.contract.secrets import Secrets
@@ -55,8 +57,7 @@ print(json.dumps([drawn, same]))
 def warm(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[WarmLauncher]:
     launcher = WarmLauncher(tmp_path / "warm", getattr(request, "param", "plain"))
     yield launcher
-    if (process := launcher.process()) is not None:
-        process.kill()
+    end_warm_launchers(launcher.home.parent)
 
 
 def run(home: Path, warm: WarmLauncher | None, script: str = "print(0)", **changes: Any) -> tuple[Any, str]:
@@ -151,11 +152,12 @@ def test_a_version_that_the_adapter_cannot_load_starts_warm(tmp_path: Path, warm
 
 
 def test_it_ends_with_its_last_node(tmp_path: Path, warm: WarmLauncher) -> None:
-    run(tmp_path, warm)
-    (raylet,) = (warm.home / RAYLETS).iterdir()
-    with psutil.Popen(["true"]) as ended:
-        raylet.rename(raylet.with_name(str(ended.pid)))
-    wait_for("it ends", lambda: warm.process() is None)
+    with psutil.Popen(["cat"], stdin=subprocess.PIPE) as raylet, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "getppid", lambda: raylet.pid)
+        run(tmp_path, warm)
+        process = warm.process()
+    wait_for("it ends", lambda: is_gone(process.pid))
+    assert not warm.home.exists()
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
@@ -175,10 +177,10 @@ print(len(connection.recv(1)))
 def test_torch_has_the_jobs_threads_folders_and_seeds(tmp_path: Path, warm: WarmLauncher) -> None:
     job = {"framework": "pytorch", "cpus_per_node": 4}
     (first, events), (second, _) = (run(tmp_path, warm, TORCH, **job) for _ in range(2))
-    cold, why = run(tmp_path, warm, TORCH, env={"SYMPY_DEBUG": "False"}, **job)  # on no list of ours
+    own, why = run(tmp_path, warm, TORCH, env={"SYMPY_DEBUG": "False"}, **job)  # on no list of ours
     assert events == ""
     assert "SYMPY_DEBUG must be set before the import" in why
-    assert first[1] == second[1] == cold[1]
+    assert first[1] == second[1] == own[1] == run(tmp_path, None, TORCH, **job)[0][1]
     assert not set(first[0]) & set(second[0])
 
 
@@ -204,3 +206,98 @@ def test_a_secret_that_a_library_reads_at_import_reaches_it(tmp_path: Path, warm
     length, events = run(tmp_path, warm, script, framework="pytorch", secrets=Secrets({"HF_ENDPOINT": endpoint}))
     assert length == len(endpoint)
     assert "huggingface_hub.constants reads the secret HF_ENDPOINT at import" in events
+
+
+LIBRARY = """
+import os, pathlib, sys, tempfile
+importer, setting, verbose = os.getpid(), os.getenv("SETTING"), "--verbose" in sys.argv
+paths = [os.path.abspath("a"), {"b": os.path.abspath("b")}, pathlib.Path.cwd() / "c"]
+scratch = tempfile.mkdtemp()
+os.environ["EXPORTED"] = os.getcwd()
+"""
+USES_LIBRARY = """
+import json, os, peft, tempfile
+here = os.getcwd()
+assert [peft.paths[0], peft.paths[1]["b"], str(peft.paths[2])] == [f"{here}/{name}" for name in "abc"]
+assert os.path.isdir(peft.scratch) and peft.scratch.startswith(tempfile.gettempdir())
+assert (os.environ["EXPORTED"], peft.setting) == (here, os.getenv("SETTING"))
+print(json.dumps([peft.importer, "first-value" in f"{os.environ} {open('/proc/self/environ').read()}"]))
+"""
+FIRST_ENV = {"SETTING": "1", "LR": "first-value"}
+
+
+@pytest.fixture
+def library(tmp_path: Path, package: Path) -> Path:
+    """The source of a tiny peft, on top of a tiny torch."""
+    (folder := tmp_path / "libraries").mkdir()  # on PYTHONPATH, it would count as the script's own
+    torch = f"import sys, random as default_generator\nsys.path.insert(0, {str(folder)!r})\ndef init_num_threads(): pass"
+    package.with_name("torch.py").write_text(torch)
+    (folder / "trl.py").touch()
+    (folder / "peft.py").write_text(LIBRARY)
+    return folder / "peft.py"
+
+
+def run_member(home: Path, warm: WarmLauncher, script: str = USES_LIBRARY, file: str = "notes.txt", **changes: Any) -> tuple[int, bool]:
+    """Run a job in a new folder. Return the pid that has imported its library, and whether it sees the first job's variable."""
+    (home := home / os.urandom(4).hex()).joinpath("work").mkdir(parents=True)
+    (home / "work" / file).touch()
+    return tuple(run(home, warm, script, **{"framework": "pytorch", "project": "vision", "env": FIRST_ENV} | changes)[0])
+
+
+@pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
+@pytest.mark.parametrize("early", [{}, {"PYTHONPATH": "$PWD/src:$PYTHONPATH"}], ids=["fork of the base", "new interpreter"])
+def test_the_next_member_of_a_sweep_imports_nothing(tmp_path: Path, warm: WarmLauncher, library: Path, early: dict[str, str]) -> None:
+    library.write_text(f"{LIBRARY}open({str(tmp_path / 'imports')!r}, 'a').write('.')")
+    importer, sees_first = run_member(tmp_path, warm, env=FIRST_ENV | early)
+    later = run_member(tmp_path, warm, env=FIRST_ENV | early | {"LR": "2"}, command=("python", "case.py", "--lr=2"))
+    assert (sees_first, later, (tmp_path / "imports").read_text()) == (True, (importer, False), ".")
+    assert ("peft",) in [one.libraries for one in trim_launchers(warm.home.parent)]
+
+
+@pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
+def test_a_job_that_could_notice_gets_its_own_import(
+    tmp_path: Path, warm: WarmLauncher, library: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    first = run_member(tmp_path, warm, gpus_per_node=1)
+    for changes in (
+        {"project": "speech"},
+        {"env": FIRST_ENV | {"SETTING": "2"}},
+        {"env": FIRST_ENV | {"READ_IN_NATIVE_CODE": "1"}},
+        {"command": ("python", "case.py", "--verbose")},
+        {"script": f"import trl{USES_LIBRARY}"},
+        {"secrets": Secrets({"KEY": "hunter2"})},
+        {"file": ".env"},
+        {"cpus_per_node": 7},
+    ):
+        assert run_member(tmp_path, warm, gpus_per_node=1, **changes) != first, changes
+    assert run_member(tmp_path, warm, gpus_per_node=1) == first
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
+    assert (other_gpu := run_member(tmp_path, warm, gpus_per_node=1)) != first
+    library.write_text(f"{LIBRARY}# upgraded")
+    assert run_member(tmp_path, warm, gpus_per_node=1) != other_gpu
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
+@pytest.mark.parametrize(
+    "kept",
+    ["(os.getcwd(),)", "dict(os.environ)", "sys.argv", "sys.argv[1:]", "open('log', 'w')", "sys.path.append('') or __import__('own')"],
+)
+def test_a_library_that_keeps_part_of_a_job_serves_no_other(tmp_path: Path, warm: WarmLauncher, library: Path, kept: str) -> None:
+    library.write_text(f"{LIBRARY}kept = {kept}")
+    jobs = [{"env": {"LR": rate}, "command": ("python", "case.py", rate), "file": "own.py"} for rate in "12"]
+    assert run_member(tmp_path, warm, **jobs[0]) != run_member(tmp_path, warm, **jobs[1])
+
+
+def test_its_folder_goes_after_its_last_fork(tmp_path: Path, warm: WarmLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def job() -> None:
+        async with ranked(tmp_path, "", warm=warm) as one:
+            monkeypatch.setattr(warm_inventory, "KEEP_FOLDER_S", 0)
+            warm.process().kill()
+            await one.until(lambda: warm.process() is None)
+            trim_launchers(warm.home.parent)
+            assert warm.home.exists()
+
+    asyncio.run(job())
+    wait_for("it is removed", lambda: not trim_launchers(warm.home.parent) and not warm.home.exists())

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
-from keepstep.launcher.warm_rules import runtimes_to_end
 from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.make import NOW, look, spec, status
 from workers.contract.group_spec import RuntimeSpec
@@ -43,8 +40,3 @@ def test_an_outage_of_the_index_makes_no_node_suspect() -> None:
     group = after((1, IDLE | {"ready": True}, failed))
     (incident,) = group.incidents
     assert (group.outcome, incident.cause, incident.blamed_node, gives_strike(incident)) == (Outcome.LOST, "cannot_prepare", "n1", False)
-
-
-@pytest.mark.parametrize(("memory_percent", "ended"), [(50, {"a", "b"}), (95, set("abcdef"))])
-def test_a_node_keeps_the_warm_launchers_of_the_newest_runtimes(memory_percent: float, ended: set[str]) -> None:
-    assert set(runtimes_to_end({name: float(at) for at, name in enumerate("abcdef")}, memory_percent)) == ended

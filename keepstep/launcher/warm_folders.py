@@ -1,0 +1,93 @@
+"""Find what imports remember of the current and the temporary folder, and move it to the folders of another job."""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import os
+import re
+import sys
+from collections.abc import Iterator
+from hashlib import blake2b
+from pathlib import Path, PosixPath
+from typing import Any
+
+SETTINGS_FILES = (".env*", "*rc")  # imports look for such files in the current folder, for example matplotlibrc
+PACKAGE_FILES = ("*-info", "*.pth", "*customize", "*customize.py")  # in a folder of the module path
+_BATCH = 200  # objects whose references we list at once
+
+
+class RememberedPaths:
+    """The paths below ``cwd`` and ``tmp`` that Python's objects hold, such as that of torch's compile cache.
+
+    ``places``: (dict or list, key, path). ``is_movable``: no path below ``cwd`` is in another place, such as a tuple."""
+
+    def __init__(self, cwd: str, tmp: str) -> None:
+        for folder in [folder for folder in sys.path_importer_cache if is_below(str(folder), cwd)]:
+            del sys.path_importer_cache[folder]
+        importlib.invalidate_caches()
+        gc.unfreeze()
+        gc.collect()
+        holders = list(_find_holders(cwd, tmp))
+        self.places: list[tuple[Any, Any, str | Path]] = []
+        self.is_movable = True
+        harmless = set(map(id, (cwd, *sys.path)))  # our own argument, and the keys of the import system's caches
+        for holder, paths in holders:
+            container = holder if isinstance(holder, dict | list) else getattr(holder, "__dict__", None)
+            items = enumerate(container) if isinstance(container, list) else container.items() if isinstance(container, dict) else ()
+            found = [(container, key, value) for key, value in items if type(value) in (str, PosixPath) and value in paths]
+            self.places += found
+            if len(found) < len(paths) and any(is_below(str(path), cwd) for path in paths if id(path) not in harmless):
+                self.is_movable = False
+        self.cwd, self.tmp = cwd, tmp
+        self._targets = {cwd: cwd, tmp: tmp}
+        self._made = [folder for folder, _, _ in os.walk(tmp)]
+
+    def move(self, cwd: str, tmp: str) -> None:
+        """Change all remembered paths, and make the temporary folders that the imports have made. Raises OSError."""
+        self._targets = {self.cwd: cwd, self.tmp: tmp}
+        for container, key, path in self.places:
+            container[key] = type(path)(self.translate(str(path)))
+        for folder in self._made:
+            os.makedirs(self.translate(folder), 0o700, exist_ok=True)
+
+    def translate(self, text: str) -> str:
+        """Return ``text`` with the folders of the last ``move``."""
+        return re.sub(f"({re.escape(self.tmp)}|{re.escape(self.cwd)})(?![^/:])", lambda match: self._targets[match[0]], text)
+
+
+def _find_holders(cwd: str, tmp: str) -> Iterator[tuple[object, list[Any]]]:
+    """Yield each object that refers to paths below these folders, with those paths."""
+    objects, folders, seen = gc.get_objects(), (cwd, tmp), set()
+    whole_paths = [one for one in objects if type(one) is PosixPath]
+    skipped = set(map(id, (*whole_paths, *gc.get_referents(*whole_paths))))  # we replace such a path, not its parts
+    while batch := objects[-_BATCH:]:
+        del objects[-_BATCH:]
+        found = set()
+        for one in gc.get_referents(*batch):
+            kind = type(one)
+            if kind is str or kind is PosixPath:
+                if str(one).startswith(folders):
+                    found.add(id(one))
+            elif (kind is tuple or kind is dict) and not gc.is_tracked(one) and id(one) not in seen:
+                seen.add(id(one))
+                objects.append(one)  # the collector does not list containers that have only plain values
+        for holder in batch if found else ():
+            if id(holder) not in skipped and (paths := [one for one in gc.get_referents(holder) if id(one) in found]):
+                yield holder, paths
+
+
+def is_below(path: str, folder: str) -> bool:
+    return f"{path}/".startswith(f"{folder}/")
+
+
+def list_packages(path: list[str]) -> set[str]:
+    """Return what shows that something is installed in these folders."""
+    return {str(entry) for folder in path for pattern in PACKAGE_FILES for entry in Path(folder).glob(pattern)}
+
+
+def describe_current_folder() -> set[str]:
+    """Return what an import may find in the current folder, without that folder's name. Raises OSError."""
+    files = [file for pattern in SETTINGS_FILES for file in Path().glob(pattern) if file.is_file()]
+    own_path = [os.path.relpath(folder) for folder in sys.path if is_below(str(folder), os.getcwd())]
+    return {f"{file} {blake2b(file.read_bytes()).hexdigest()}" for file in files} | list_packages(own_path)
