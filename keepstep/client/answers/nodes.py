@@ -84,11 +84,12 @@ class GpuUsage(TypedDict):
 
 
 class WarmUsage(TypedDict):
-    """A warm launcher. ``ready``: it has imported its framework. ``memory_mb``: resident MiB, much of it shared with running jobs."""
+    """A warm launcher. ``ready``: it has finished its imports. ``memory_mb``: resident MiB, much of it shared with running jobs."""
 
     framework: str
     ready: bool
     memory_mb: int
+    libraries: list[str]
 
 
 class Usage(TypedDict):
