@@ -87,6 +87,19 @@ def pair(step_ms: int) -> tuple[System, System]:
     return Bare("bare", SCRIPT, env), KeepStep("KeepStep", SCRIPT, checkpoint, nodes=1, env=env)
 
 
+def measure_pairs(step_ms: int, pairs: int, seconds: float, ranks: int = 2) -> list[tuple[Turn, Turn]]:
+    """Return pairs of turns (bare, with KeepStep)."""
+    turns = []
+    for number in range(pairs):
+        systems = pair(step_ms)
+        order = systems if number % 2 == 0 else systems[::-1]
+        seen = {system.name: measure(system, ranks, seconds) for system in order}
+        bare, kept = seen["bare"], seen["KeepStep"]
+        turns.append((bare, kept))
+        print(f"{step_ms} ms: {bare.step * 1000:.3f} ms bare, {kept.step * 1000:.3f} ms, {kept.step / bare.step - 1:+.2%}", flush=True)
+    return turns
+
+
 def row(step_ms: int, turns: list[tuple[Turn, Turn]]) -> str:
     """Format the table row for pairs of turns (bare, with KeepStep)."""
     cells = [f"{step_ms} ms"]
@@ -121,17 +134,7 @@ def main() -> None:
         cost_of_measuring(args.steps_ms, args.ranks, args.seconds)
         return
     end_in_order()
-    rows = []
-    for step_ms in args.steps_ms:
-        turns = []
-        for number in range(args.pairs):
-            systems = pair(step_ms)
-            order = systems if number % 2 == 0 else systems[::-1]
-            seen = {system.name: measure(system, args.ranks, args.seconds) for system in order}
-            turns.append((seen["bare"], seen["KeepStep"]))
-            bare, kept = turns[-1]
-            print(f"{step_ms} ms: {bare.step * 1000:.3f} ms bare, {kept.step * 1000:.3f} ms, {kept.step / bare.step - 1:+.2%}", flush=True)
-        rows.append(row(step_ms, turns))
+    rows = [row(step_ms, measure_pairs(step_ms, args.pairs, args.seconds, args.ranks)) for step_ms in args.steps_ms]
     print(f"\n{args.ranks} ranks, {args.pairs} pairs of {args.seconds:.0f} s; median / min / max of the pairs\n")
     print("| step | bare, ms | with KeepStep, ms | ratio | run.step, ms: median / mean / max | its share | all else, of one core |")
     print("|---|---|---|---|---|---|---|")

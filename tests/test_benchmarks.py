@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
+import subprocess
+import sys
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
@@ -97,6 +101,25 @@ def test_a_turn_of_undisturbed_training_is_measured(monkeypatch: pytest.MonkeyPa
     assert (turn.inside, turn.beside) == ([], 0.0)
     kept = overhead.Turn(turn.step * 1.1, [0.001, 0.003], 0.05)
     assert "| 1.1000 / 1.1000 / 1.1000 | 2.000 / 2.000 / 3.000 |" in overhead.row(20, [(turn, kept)])
+
+
+def test_the_idle_meter_counts_only_its_own_processes_from_its_start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.syspath_prepend(str(FOLDER))
+    idle = __import__("idle")
+    (script := tmp_path / "work.py").write_text("import os, signal\nwhile True: os.kill(os.getpid(), signal.SIGSTOP); sum(range(10**6))")
+    with subprocess.Popen([sys.executable, "-S", script], env={idle.MARK: str(tmp_path)}) as process:
+        try:
+            os.waitpid(process.pid, os.WUNTRACED)
+            meter = idle.Meter(tmp_path)
+            resting = meter.read()
+            process.send_signal(signal.SIGCONT)
+            os.waitpid(process.pid, os.WUNTRACED)
+            working = meter.read()
+        finally:
+            process.kill()
+    assert list(working.by_program) == ["work.py"]
+    assert resting.total.cpu < working.total.cpu
+    assert working.total.pss > 0
 
 
 @pytest.mark.exhaustive

@@ -16,7 +16,7 @@ import socket
 import ssl
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from io import TextIOWrapper
 from ipaddress import ip_address
@@ -45,6 +45,7 @@ from workers.system.private_files import private_file
 
 log = logging.getLogger(__name__)
 SWITCH_S = 0.001
+DATE_S = 1.0
 YOUNG_OBJECTS = 20_000
 COLLECT_S = 120  # between full garbage collections
 DRAIN_S = 2  # to finish responses at shutdown; then followed logs are cut off
@@ -60,6 +61,7 @@ class Server(uvicorn.Server):
     """Calls ``ready`` when it accepts requests, and leaves signals to its caller. Pass the sockets to ``serve``."""
 
     def __init__(self, config: uvicorn.Config, ready: Callable[[], None]) -> None:
+        self._wake: Callable[[], object] = lambda: None
         super().__init__(config)
         self._ready = ready
         self.stopped_by: int | None = None  # the latest signal
@@ -74,6 +76,26 @@ class Server(uvicorn.Server):
         for listener in sockets or ():
             listener.listen(connections.QUEUE)  # asyncio would use its limit for simultaneous accepts here
         self._ready()
+
+    @property
+    def should_exit(self) -> bool:
+        return self._should_exit
+
+    @should_exit.setter
+    def should_exit(self, value: bool) -> None:
+        """Signal handlers and other threads may set it."""
+        self._should_exit = value
+        with suppress(RuntimeError):  # the loop has ended
+            self._wake()
+
+    async def main_loop(self) -> None:
+        """Wake only to renew the Date header. uvicorn would also look at ``should_exit`` ten times per second."""
+        loop, due = asyncio.get_running_loop(), asyncio.Event()
+        self._wake = partial(loop.call_soon_threadsafe, due.set)
+        while not await self.on_tick(0):
+            loop.call_later(DATE_S, due.set)
+            await due.wait()
+            due.clear()
 
     def capture_signals(self) -> nullcontext[None]:  # type: ignore[override]
         return nullcontext()

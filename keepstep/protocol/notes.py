@@ -10,6 +10,7 @@ import contextlib
 import fnmatch
 import json
 import os
+import re
 import zlib
 from collections import Counter
 from collections.abc import Collection
@@ -28,6 +29,7 @@ NOTE_REASONS = frozenset({
 })  # fmt: skip
 MAX_PER_REASON = 200  # on one node
 RankNote = tuple[int, EventReason, str]  # rank, reason, text
+_NAME = re.compile(fnmatch.translate(NodeFiles(Path()).note("*", "*").name))
 
 
 def leave_note(shm: Path, rank: int, reason: EventReason, key: str, text: str) -> None:
@@ -44,12 +46,14 @@ def leave_note(shm: Path, rank: int, reason: EventReason, key: str, text: str) -
 def notes(shm: Path, known: Collection[str]) -> dict[str, RankNote]:
     """Return the notes by name, except for the ``known`` names. A note that breaks a rule becomes one that says so."""
     try:
-        names = fnmatch.filter(os.listdir(shm), NodeFiles(shm).note("*", "*").name)
+        names = [name for name in filter(_NAME.match, os.listdir(shm)) if name not in known]
     except OSError:
+        return {}
+    if not names:
         return {}
     found = {}
     counts = Counter(map(_parse_reason, known))
-    for name in sorted(set(names).difference(known)):
+    for name in sorted(names):
         reason = _parse_reason(name)
         if counts[reason] < MAX_PER_REASON:
             found[name] = _read_note(shm / name, reason)

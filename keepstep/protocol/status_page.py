@@ -29,6 +29,7 @@ MAX_STEP = MAX_INTEGER
 unix_time = time.time  # a reference, in case the script replaces time.time
 
 _METRICS = tuple[dict[str, Metric], dict[str, int]]
+_ALL_FINITE = b", {}]"  # the end of the metrics' text
 _PHASES = tuple(RankPhase)
 _WORD = struct.Struct("<Q")
 _TIME = struct.Struct("<d")
@@ -252,6 +253,24 @@ class StatusPage:
     @trace_request.setter
     def trace_request(self, wanted: bool) -> None:
         self._memory[_AT_TRACE] = wanted
+
+    @property
+    def batches(self) -> int:
+        """What ``progress`` has counted."""
+        return self._get(_AT_PROGRESS)
+
+    def read_outline(self) -> tuple[object, ...]:
+        """Return a value that stays the same while the rank only finishes batches and steps. It costs far less than ``read``."""
+        memory = self._memory
+        text = memory[_AT_METRICS + 16 : _AT_METRICS + 16 + min(self._get(_AT_METRICS + 8), _METRICS_ROOM)]
+        return (
+            memory[:_AT_STEP],
+            memory[_AT_LOADED_AT:_AT_LONGEST],
+            memory[_AT_PAUSE:_AT_PROGRESS],
+            memory[_AT_TERMINATED:],
+            self.nan_since,
+            None if text.endswith(_ALL_FINITE) else self._get(_AT_METRICS),
+        )
 
     def read(self) -> StatusView:
         """Return the current contents. Raises ValueError if a value is impossible."""

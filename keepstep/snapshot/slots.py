@@ -18,7 +18,7 @@ import os
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -207,6 +207,7 @@ class SlotView:
         return self.shared if part is Part.SHARED else self.own
 
 
+@lru_cache(maxsize=256)  # building a path takes longer than reading a header
 def slot_path(shm: Path, rank: int, slot: int) -> Path:
     return NodeFiles(shm).snapshot(rank, slot)
 
@@ -228,7 +229,7 @@ def read_header(path: Path) -> Header | None:
     except FileNotFoundError:
         return None
     try:
-        return parse_header(os.pread(fd, _HEADER.size, 0))
+        return _parse_known_header(os.pread(fd, _HEADER.size, 0))
     finally:
         os.close(fd)
 
@@ -241,6 +242,9 @@ def parse_header(data: bytes) -> Header | None:
         return None
     fields[-1] = fields[-1] == _check(data[: _HEADER.size])
     return Header(state, bool(pinned), *fields)
+
+
+_parse_known_header = lru_cache(maxsize=64)(parse_header)  # agents read the same bytes again and again
 
 
 def holdings(shm: Path, ranks: Sequence[int], verify: bool | Callable[[Header], bool]) -> list[StoredSnapshot]:

@@ -111,6 +111,7 @@ class Agent(Supervisor):
         self.leader.accept(term)
         if state is not None:
             self.keeper.update(state)
+            self._watch_now.set()
         handler = getattr(self, _HANDLERS[type(order)])
         answer: Answer = await (self._instead_of_poll(handler(order)) if isinstance(order, REPORTING) else handler(order))
         return answer

@@ -483,12 +483,13 @@ class Ranks:
         living = {n: r for n, r in self._ranks.items() if r.report.ended_at is None}
         return {n: r.signs.quiet_s for n, r in living.items()} if self.spec.timeouts.silence_s is not None else {}
 
-    def read_boards(self) -> None:
+    def read_boards(self, only_urgent: bool = False) -> None:
         """Update the reports from the status pages. Calls ``changed`` if something is urgent."""
+        read = WatchedRank.follow if only_urgent else WatchedRank.read_board
         previous = [(urgent(r.report), r.verdict) for r in self._ranks.values()]
         for number, rank in self._ranks.items():
             if rank.report.ended_at is None:
-                rank.read_board()
+                read(rank)
                 if rank.report.pid is not None:
                     rank.signs.sample(rank.report.pid, self._log_pump.progress(number), self.spec.timeouts.silence_s is not None)
         if self._read_notes() or previous != [(urgent(r.report), r.verdict) for r in self._ranks.values()]:

@@ -71,7 +71,7 @@ from workers.system.unix_users import own
 _log = logging.getLogger(__name__)
 
 STARTUP_POLL_S = 0.02  # how often we read status pages while ranks start
-TRAINING_POLL_S = 0.1  # while they train; each reading takes a millisecond, and the launcher reports their end
+TRAINING_POLL_S = 0.1  # while they train; the launcher reports their end
 FOLDER_POLL_S = 0.25
 STRANGER_POLL_S = 2.0  # the kernel's table of sockets takes milliseconds to read
 PREPARE_PAUSES_S = (1.0, 4.0)  # between attempts to create the working directory
@@ -106,6 +106,7 @@ class Supervisor:
         self.stuck: list[int] = []
         self._missing: tuple[str, ...] | None = None  # of ``success.files``
         self._change = asyncio.Event()
+        self._watch_now = asyncio.Event()  # ends a pause of ``_watch``
         self._answering, self._answered = 0, 0  # running orders that answer with the status, and the version of the last answer
         self._order = asyncio.Lock()  # serializes launch and stop
         self._work: Path | None = None
@@ -185,6 +186,7 @@ class Supervisor:
     def _changed(self) -> None:
         self.version += 1
         self._change.set()
+        self._watch_now.set()
 
     async def _prepare(self) -> None:
         """Prepare the node and start the launcher. Retry first, because errors of disks, storage and package indexes may be temporary."""
@@ -220,16 +222,24 @@ class Supervisor:
 
     async def _watch(self) -> None:
         """Read status pages and pins, and restart the launcher if it has exited."""
-        read_at = 0.0
         while not self._closed:
-            await asyncio.sleep(STARTUP_POLL_S)
+            await self._pause()
             try:
-                if self.ranks.living and (not self.ranks.all_training or time.monotonic() - read_at >= TRAINING_POLL_S):
-                    read_at = time.monotonic()
-                    self._read_progress()
+                if self.ranks.living:
+                    self._read_progress(only_urgent=True)
                 await self._maintain()
             except Exception:  # this task must not end
                 _log.exception("checking the ranks failed; trying again")
+
+    async def _pause(self) -> None:
+        """Wait for the next look. A change ends a long pause; in a short one, looks would only compete with a restart."""
+        if self._watch_now.is_set() or (self.ranks.living and not self.ranks.all_training):
+            await asyncio.sleep(STARTUP_POLL_S)
+        else:
+            timer = asyncio.get_running_loop().call_later(TRAINING_POLL_S, self._watch_now.set)
+            await self._watch_now.wait()
+            timer.cancel()
+        self._watch_now.clear()
 
     async def _watch_links(self) -> None:
         """End the ranks when a link to a neighbor breaks."""
@@ -300,10 +310,10 @@ class Supervisor:
         drop_other_lineups(self.shm, self.ranks.numbers, self.spec.world_size)
         self.parity.drop_other_sizes()
 
-    def _read_progress(self) -> None:
+    def _read_progress(self, only_urgent: bool = False) -> None:
         """Read status pages before pins: if a rank is seen past a step, its pin of that step must be visible too."""
         with contextlib.suppress(OSError, ValueError):  # a status page is being replaced; the next reading succeeds
-            self.ranks.read_boards()
+            self.ranks.read_boards(only_urgent)
         if self.survey.read_pins():
             self._changed()
 

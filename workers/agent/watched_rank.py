@@ -6,12 +6,14 @@ import contextlib
 import glob
 import os
 import signal
+import time
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from keepstep.launcher.process_tree import os_state
-from keepstep.protocol.node_files import NodeFiles, read_rank_json
+from keepstep.protocol.node_files import NodeFiles, read_rank_file, read_rank_json
 from keepstep.protocol.protection import FirstUpdate, ProtectionReport
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.protocol.status_page import StatusPage, StatusView
@@ -24,6 +26,8 @@ from workers.contract.messages import RankReport, RankState
 from workers.evidence.signs_of_life import Signs
 from workers.logs.last_words import LastWords
 from workers.system.disks import describe_full_disks
+
+REPORT_AGE_S = 1.0  # at most, while no coordinator asks for a status
 
 
 @dataclass
@@ -40,10 +44,45 @@ class WatchedRank:
     problem: str | None = None  # the first invalid value on its status page
     is_terminated: bool = False  # see ``StatusPage.mark_terminated``
     verdict: MergedVerdict | None = None
+    # From the last complete reading
+    _read_at: float = 0.0
+    _outline: object = None
+    _stage: object = None  # what the rank showed besides its step
+    _stepping: StatusPage | None = None  # the page whose further steps are routine
+
+    def follow(self) -> None:
+        """Like ``read_board``, but routine steps only count as signs of life. They reach the report with the next reading."""
+        outline = self._read_outline()
+        if self.board is None or outline is None or outline != self._outline or time.monotonic() - self._read_at > REPORT_AGE_S:
+            self.read_board()
+            return
+        if self._stepping is not None:
+            self.signs.show((self._stepping.step or None, self._stage))
+        self.signs.count(self.board.batches, self.signs.thread)
+        self._read_verdict()
+
+    def _read_outline(self) -> object:
+        """Return a value that changes with all that is urgent; None if only a complete reading can tell."""
+        report = self.report
+        pages = [page for page in (self.board, self.counted_page) if page]
+        if report.failed_at or report.phase is RankPhase.RESTORE or any(page.is_truncated for page in pages):
+            return None
+        if not report.reports_steps and self.counted_page is None and self._read_counted():
+            return None
+        try:
+            protection = read_rank_file(self._protection_file)
+        except OSError:
+            protection = None
+        return protection, [(page.read_outline(), None if page is self._stepping else page.step) for page in pages]
+
+    @cached_property
+    def _protection_file(self) -> Path:
+        return NodeFiles(self.shm).protection(self.report.rank)
 
     def read_board(self) -> None:
         """Update the report from the status page."""
         report = self.report
+        outline, self._outline = self._read_outline(), None  # first, so that a change during this reading leads to another
         if any(page and page.is_truncated for page in (self.board, self.counted_page)):
             self.board = self.counted_page = None
             self.problem = self.problem or "its status page was truncated"
@@ -72,25 +111,18 @@ class WatchedRank:
         shown = from_board(report, board, self.order.await_step)
         shown = with_counted(shown, counted, self.order.await_step) if counted else shown
         read = board.progress if board.phase is RankPhase.RESTORE else None  # a large resize takes minutes
-        self.signs.show(
-            (
-                board.generation,
-                updates.step if updates else shown.step,
-                board.phase,
-                board.phase_at,
-                board.restored_at,
-                board.reports_steps,
-                board.failed_at,
-                read,
-            )
-        )
+        self._stage = board.generation, board.phase, board.phase_at, board.restored_at, board.reports_steps, board.failed_at, read
+        stepping = self.counted_page if updates or counted else self.board
+        self._stepping = stepping if shown.new_step_at else None
+        self._outline, self._read_at = outline, time.monotonic()
+        self.signs.show((updates.step if updates else shown.step, self._stage))
         self.signs.count(board.progress, board.thread)
         self.window = self.window.moved(shown.times)
         failed_now = board.failed_at is not None and report.failed_at is None
         files = NodeFiles(self.shm)
         self.report = replace(
             shown,
-            protection=_read_optional(files.protection(report.rank), ProtectionReport),
+            protection=_read_optional(self._protection_file, ProtectionReport),
             first_update=_read_optional(files.first_update(report.rank), FirstUpdate) if updates else None,
             updates=updates if report.rank == 0 else None,
             recent_times=self.window.recent,

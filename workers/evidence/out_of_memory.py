@@ -7,7 +7,7 @@ machine's counter includes all kills, so it is weaker evidence, and the message 
 from __future__ import annotations
 
 import contextlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from keepstep.snapshot import cgroups
@@ -25,15 +25,27 @@ class MemoryWatch:
     folder: Path | None
     kills: int
     machine_kills: int
+    membership: bytes = field(default=b"", compare=False)  # /proc/PID/cgroup, from which ``folder`` follows
 
 
 def watch_memory(pid: int, earlier: MemoryWatch | None) -> MemoryWatch | None:
     """Return the counters of a running process. Keeps ``earlier`` while the process stays in its cgroup, and once it ends."""
-    folder = memory_folder(pid)
-    if _is_exiting(pid) or (earlier is not None and earlier.folder == folder):
+    membership = _read_membership(pid)
+    if earlier is not None and earlier.membership == membership:
         return earlier
+    folder = memory_folder(pid)
+    if _is_exiting(pid):
+        return earlier
+    if earlier is not None and earlier.folder == folder:
+        return replace(earlier, membership=membership)
     machine = earlier.machine_kills if earlier is not None else _machine_kills()
-    return MemoryWatch(folder, _kills(folder), machine)
+    return MemoryWatch(folder, _kills(folder), machine, membership)
+
+
+def _read_membership(pid: int) -> bytes:
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/cgroup", "rb", buffering=0) as file:
+        return file.read()
+    return b""
 
 
 def _is_exiting(pid: int) -> bool:

@@ -62,6 +62,10 @@ def make_private(folder: Path) -> None:
     /tmp.
 
     Raises PermissionError if another user owns it. Root takes its standard names back instead."""
+    with contextlib.suppress(OSError):  # watchers call this several times per second
+        found = os.lstat(folder)
+        if stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and not found.st_mode & OTHERS:
+            return
     if os.geteuid() == 0 and folder.name.startswith(ROOTS_PREFIX):
         claim_folder(folder, 0, os.getegid())
     with contextlib.suppress(FileExistsError):

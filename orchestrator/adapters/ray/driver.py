@@ -6,6 +6,7 @@ server never loads Ray. It replaces this process when it dies or hangs. The proc
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import sys
@@ -18,7 +19,7 @@ from typing import Any
 
 from orchestrator import errors
 from orchestrator.adapters.ray import session
-from orchestrator.adapters.ray.driver_client import LIMITS_S, MONITOR_LIMITS_S, ClusterAddress
+from orchestrator.adapters.ray.driver_client import FREQUENT, LIMITS_S, MONITOR_LIMITS_S, ClusterAddress
 from orchestrator.adapters.ray.idle_workers import IdleWorkers
 from orchestrator.adapters.ray.monitors import RayMonitors
 from orchestrator.core.model import Node, NodeState
@@ -61,21 +62,30 @@ def main() -> None:
         from orchestrator.adapters.ray.groups import RayGroups
         from orchestrator.adapters.ray.nodes import RayNodes
 
-        groups = RayGroups(responses.wake, cluster.namespace, here=bool(cluster.here), warm=cluster.warm)
+        activity = threading.Event()  # see IdleWorkers
+        groups = RayGroups(partial(_report_news, responses, activity), cluster.namespace, here=bool(cluster.here), warm=cluster.warm)
         nodes = RayNodes(SteadyClock(), here=bool(cluster.here))
         calls: dict[str, Callable[..., Any]] = {"nodes": partial(_nodes, nodes), "ask_for": nodes.ask_for}
         calls |= {name: getattr(groups, name) for name in LIMITS_S if name not in calls}
-        monitors = RayMonitors(here=bool(cluster.here), warm=cluster.warm)
+        monitors = RayMonitors(lambda: nodes.listing, activity, here=bool(cluster.here), warm=cluster.warm)
         if cluster.warm.frameworks:
-            IdleWorkers(leads=monitors.are_wanted)
+            IdleWorkers(monitors.are_wanted, activity)
         calls |= {name: getattr(monitors, name) for name in MONITOR_LIMITS_S}
+        gc.freeze()  # or each full collection would scan all modules again
         responses.send(0, True, None)
         with ThreadPoolExecutor(THREADS, "call") as pool:
             while True:
                 number, name, arguments = server.recv()
                 pool.submit(_respond, responses, number, calls[name], arguments)
+                if name not in (*FREQUENT, "ask_for"):
+                    activity.set()
     except (EOFError, OSError):
         os._exit(0)  # a normal exit would wait for the cluster, which may be gone
+
+
+def _report_news(responses: _Responses, activity: threading.Event) -> None:
+    responses.wake()
+    activity.set()  # a coordinator may replace an agent
 
 
 def _nodes(nodes: Nodes) -> tuple[Node, ...]:

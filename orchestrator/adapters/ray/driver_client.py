@@ -35,6 +35,7 @@ LIMITS_S = {"nodes": 8.0, "observe": 8.0, "existing": 8.0, "create": 13.0, "gran
 LIMITS_S |= {"drill": 25.0, "profile": 25.0, "stacks": 25.0, "open_exec": 25.0, "call_exec": 10.0, "ask_for": 13.0, "revise": 7.0}
 MONITOR_LIMITS_S = {"reports": 8.0, "clear": 65.0, "check": 4 * 3600.0, "check_pair": 900.0}  # checks: beyond what health.toml allows
 MONITOR_LIMITS_S |= {"prove_storage": 100.0}
+FREQUENT = ("nodes", "observe", "existing", "reports")  # the calls of every reconciler pass
 SILENT_LIMIT_S = 1.0  # for frequent calls while the driver is silent
 STUCK_S = 60.0  # silence after which the driver is replaced; a slow driver at least reports that Ray does not respond
 SEND_S = 5  # a working driver accepts messages at once
@@ -121,8 +122,7 @@ class Driver:
 
     def call(self, name: str, *arguments: Any) -> Any:
         number, response, received = next(self._numbers), SimpleQueue[tuple[bool, Any]](), self._received
-        frequent = name in ("nodes", "observe", "existing", "reports")
-        limit_s = SILENT_LIMIT_S if self._silent_since is not None and frequent else (LIMITS_S | MONITOR_LIMITS_S)[name]
+        limit_s = SILENT_LIMIT_S if self._silent_since is not None and name in FREQUENT else (LIMITS_S | MONITOR_LIMITS_S)[name]
         self._waiting[number] = response
         try:
             self._send(number, (number, name, arguments))

@@ -68,7 +68,7 @@ class RayGroups:
         """``here``: the whole cluster runs on this machine, so orphans can be cleaned up without Ray tasks."""
         self._wake, self._warm = wake, warm
         self._reservations: tuple[list[str], float] = [], 0.0  # their names, and until when these serve
-        self._orphans = Orphans(namespace)
+        self._orphans = Orphans(namespace, here)
         begin, result = (_begin_here, _done_here) if here else (_begin_sweep, _swept)
         self._sweeps = {keep: Sweeps(partial(begin, keep), result) for keep in (False, True)}  # by whether snapshots stay
         self._placed: dict[str, set[str]] = {}  # group being removed: its nodes, because its placement groups are removed first

@@ -2,6 +2,8 @@
 
 Ray gives an actor only a worker that has never run anything, and its Python API cannot start one ahead. So we call the raylet ourselves.
 If that fails, actors only start more slowly.
+
+A check wakes every worker of every node. So we check often only after something has happened that may take a worker.
 """
 
 from __future__ import annotations
@@ -9,12 +11,14 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 _log = logging.getLogger(__name__)
 CHECK_S = 2.0
+ALERT_S = 15.0  # after an event, in which its actors and tasks take their workers
+QUIET_CHECK_S = 30.0  # finds a worker that has gone without an event
 NODES_PER_S = 20  # a large cluster is checked less often
 REFILL_DELAY_S = 4.0  # the job that took the worker gets the CPU first
 WORKER_START_S = 60.0  # then we ask again
@@ -39,11 +43,19 @@ def refill(before: Refill, idle: int, used: frozenset[int], has_job: bool, now: 
     return now >= due_at, Refill(now + WORKER_START_S if now >= due_at else due_at, used)
 
 
-class IdleWorkers:
-    """Needs ``session.connect``. ``leads``: whether this server starts the jobs; other servers cannot use its workers."""
+def may_rest(refills: Iterable[Refill], since_event_s: float) -> bool:
+    """Return whether the next check can wait for an event. PURE."""
+    return since_event_s >= ALERT_S and all(one.due_at is None for one in refills)
 
-    def __init__(self, leads: Callable[[], bool]) -> None:
-        self._leads = leads
+
+class IdleWorkers:
+    """Needs ``session.connect``. ``leads``: whether this server starts the jobs; other servers cannot use its workers.
+
+    Set ``activity`` when a node has joined, or an actor or a task may start."""
+
+    def __init__(self, leads: Callable[[], bool], activity: threading.Event) -> None:
+        self._leads, self._activity = leads, activity
+        self._event_at = time.monotonic()
         self._refills: dict[str, Refill] = {}  # by node id
         threading.Thread(target=self._run, name="idle-workers", daemon=True).start()
 
@@ -54,13 +66,21 @@ class IdleWorkers:
 
         with ThreadPoolExecutor(8, "idle-workers") as pool:
             while True:
-                time.sleep(max(CHECK_S, len(self._refills) / NODES_PER_S))
+                self._wait_for_check()
                 try:
                     nodes = {node["NodeID"]: node for node in ray.nodes() if node["Alive"]} if self._leads() else {}
                     self._refills = dict(zip(nodes, pool.map(self._tend, nodes.values()), strict=True))
                 except Exception:
                     _log.exception("starting idle workers failed; retrying")
                     time.sleep(WORKER_START_S)
+
+    def _wait_for_check(self) -> None:
+        time.sleep(max(CHECK_S, len(self._refills) / NODES_PER_S))
+        if may_rest(self._refills.values(), time.monotonic() - self._event_at):
+            self._activity.wait(QUIET_CHECK_S - CHECK_S)
+        if self._activity.is_set():
+            self._activity.clear()
+            self._event_at = time.monotonic()
 
     def _tend(self, node: dict[str, Any]) -> Refill:
         import ray

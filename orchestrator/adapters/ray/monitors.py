@@ -10,7 +10,7 @@ import logging
 import statistics
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -32,7 +32,7 @@ from workers.system.node_tasks import start_on_node
 
 _log = logging.getLogger(__name__)
 TICK_S = 0.5
-NODE_LIST_S = 2.0
+RETRY_S = 2.0
 STARTS_PER_TICK = 25  # so that Ray still starts jobs while a large cluster gets its monitors
 UNWANTED_S = 60.0  # without a call to ``reports``
 SILENT_S = 120.0  # then a monitor is replaced
@@ -40,6 +40,7 @@ RESTART_DELAYS_S = (0.0, 2.0, 10.0, 60.0)  # by failures in a row
 RESPONSE_S = 30.0
 SILENT = "MonitorSilent"
 NAME_SHARED = "NameShared"
+Listing = tuple[float, Sequence[Mapping[str, Any]]]
 
 
 @dataclass(frozen=True)
@@ -100,14 +101,17 @@ def pass_on_faults(gone: HealthReport, heir: HealthReport, rules: Rules) -> Heal
 
 
 class RayMonitors:
-    """Needs ``session.connect``. ``here``: the whole cluster runs on this machine, so its head needs no monitor of its own."""
+    """Needs ``session.connect``. ``here``: the whole cluster runs on this machine, so its head needs no monitor of its own.
 
-    def __init__(self, here: bool, warm: WarmPolicy) -> None:
+    ``listing`` returns ``RayNodes.listing``, which each reconciler pass renews. ``activity``: see IdleWorkers."""
+
+    def __init__(self, listing: Callable[[], Listing], activity: threading.Event, here: bool, warm: WarmPolicy) -> None:
+        self._listing, self._activity = listing, activity
         self._here, self._warm = here, warm
         self._wanted: Wanted | None = None
         self._nodes: dict[str, Watched] = {}  # by id, oldest first; replaced, never changed
         self._machines: dict[str, list[Watched]] = {}  # the same by name
-        self._listed_at = -NODE_LIST_S
+        self._listed_at = 0.0
         self._lock = threading.Lock()  # never held during a call to Ray
         threading.Thread(target=self._run, name="monitors", daemon=True).start()
 
@@ -201,14 +205,15 @@ class RayMonitors:
                     self._tick(self._wanted, time.monotonic())
             except Exception:
                 _log.exception("polling the node monitors failed; retrying")
-                time.sleep(NODE_LIST_S)
+                time.sleep(RETRY_S)
 
     def _tick(self, wanted: Wanted, now: float) -> None:
+        listed_at, listed = self._listing()
         if not self.are_wanted():
             self._keep({})
-        elif now - self._listed_at >= NODE_LIST_S:
-            self._keep(self._living(now + wanted.config.start_delay_seconds))
-            self._listed_at = now
+        elif listed_at > self._listed_at:
+            self._keep(self._living(listed, now + wanted.config.start_delay_seconds))
+            self._listed_at = listed_at
         nodes = self._nodes.values()
         idle = [node for node in nodes if node.actor is None]
         due = [node for node in idle if now >= node.start_at or (node.name in wanted.recordings and not node.failures)]
@@ -224,16 +229,15 @@ class RayMonitors:
             elif actor is not None and asked_at is None and now >= node.next_poll_at:
                 self._poll(node, actor, wanted, common_s)
 
-    def _living(self, start_at: float) -> dict[str, Watched]:
-        import ray
-
-        listed = {raw["NodeID"]: raw for raw in ray.nodes() if raw["Alive"]}
+    def _living(self, nodes: Sequence[Mapping[str, Any]], start_at: float) -> dict[str, Watched]:
+        listed = {raw["NodeID"]: raw for raw in nodes if raw["Alive"]}
         living = {node_id: node for node_id, node in self._nodes.items() if node_id in listed}
         for node_id in sorted(listed.keys() - living.keys()):
             raw = listed[node_id]
             name, resources = name_of_raylet(raw), raw["Resources"]
             if "CPU" in resources or (name == HEAD and not self._here):
                 living[node_id] = Watched(name, node_id, raw["NodeManagerAddress"], resources.get("GPU", 0), start_at, "CPU" in resources)
+                self._activity.set()
         return living
 
     def _keep(self, nodes: dict[str, Watched]) -> None:
@@ -257,6 +261,7 @@ class RayMonitors:
         if node.report is None and any(sibling.gpus != node.gpus for sibling in self._machines[node.name]):
             memory = merging.forget_inventory(memory)
         node.actor = _actor_class().options(scheduling_strategy=there).remote(wanted.config, wanted.storage, memory, warm)
+        self._activity.set()
 
     def _poll(self, node: Watched, actor: Any, wanted: Wanted, common_s: float) -> None:
         now, sent_at = time.monotonic(), time.time()

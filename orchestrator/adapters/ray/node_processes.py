@@ -14,7 +14,7 @@ VERSIONS_KEY, NAMESPACE = b"versions", b"keepstep"  # in the embedded cluster's 
 # A raylet starts two Python helpers, for metrics and runtime environments. We need neither, and the raylet exits if they take longer than
 # 15 s to start, which happens on a busy machine. So `cat` replaces them. It ends with the raylet, which holds its standard input.
 HELPERS = {
-    "--dashboard_agent_command": "cat",
+    "--dashboard_agent_command": "sh -c 'exec cat'",  # the shell ignores the options that the raylet appends
     "--runtime_env_agent_command": "cat",
     "--metrics-agent-port": "-1",
     "--metrics_export_port": "-1",

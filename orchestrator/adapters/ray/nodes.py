@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any
@@ -26,17 +27,20 @@ _RAY_NAMES = {CPUS: "CPU", GPUS: "GPU", MEMORY: "memory"}
 
 
 class RayNodes:
-    """Needs ``session.connect``."""
+    """Needs ``session.connect``. ``listing``: the monotonic time at which ``nodes`` last asked Ray, and Ray's answer."""
 
     def __init__(self, clock: Clock, here: bool) -> None:
         """``here``: the cluster is embedded, so it has this server's version."""
         self._clock, self._here = clock, here
         self._lost_at: dict[str, float] = {}
         self._head_version = HeadVersion()
+        self.listing: tuple[float, list[dict[str, Any]]] = 0.0, []
 
     def nodes(self) -> tuple[Node, ...]:
         """Return living and recently lost nodes, the head first, then by name. Raises Unavailable."""
+        asked_at = time.monotonic()
         seen, free = answer(lambda: (ray.nodes(), available_resources_per_node()))
+        self.listing = asked_at, seen
         stopping = answer(lambda: connected_notices().read(raw["NodeID"] for raw in seen))
         stopped: dict[str, list[str]] = {}
         for raw in seen:

@@ -5,12 +5,10 @@ If a node's raylet and agent die together, nothing cleans up there. KeepStep sea
 
 from __future__ import annotations
 
-import contextlib
 import time
-from typing import Any
+from concurrent.futures import Future
 
-import ray
-
+from workers.system.background import start_thread
 from workers.system.node_tasks import living_sites, start_on_node
 from workers.system.processes import leftover_groups
 
@@ -20,22 +18,23 @@ NODE_CHECK_INTERVAL_S = 5.0
 
 
 class Orphans:
-    """Searches all nodes for orphans of ``owner``, the installation whose name is in their folders. Needs ``session.connect``."""
+    """Searches all nodes for orphans of ``owner``, the installation whose name is in their folders. Needs ``session.connect``.
 
-    def __init__(self, owner: str) -> None:
-        self._owner = owner
+    ``here``: the whole cluster runs on this machine. Then a thread searches, because the Ray worker of a task would stay for good."""
+
+    def __init__(self, owner: str, here: bool) -> None:
+        self._owner, self._here = owner, here
         self._found: set[str] = set()
         self._due: dict[str, float] = {}  # cleanup site: monotonic time of its next search
-        self._searches: list[Any] = []
+        self._searches: list[Future[set[str]]] = []
         self._next_check = 0.0
 
     def groups(self) -> set[str]:
         """Return the groups (``<job>.<attempt>``) with known orphans. Starts searches that are due, without waiting for them."""
-        if self._searches:
-            done, self._searches = ray.wait(self._searches, num_returns=len(self._searches), timeout=0)
-            for ref in done:
-                with contextlib.suppress(ray.exceptions.RayError):  # the node has left
-                    self._found.update(ray.get(ref))
+        for search in [search for search in self._searches if search.done()]:
+            self._searches.remove(search)
+            if search.exception() is None:  # else the node has left
+                self._found.update(search.result())
         if time.monotonic() >= self._next_check:
             self._next_check = time.monotonic() + NODE_CHECK_INTERVAL_S
             self._start_searches()
@@ -50,4 +49,9 @@ class Orphans:
         for site, node in nodes.items():
             if self._due[site] <= now:
                 self._due[site] = now + SEARCH_INTERVAL_S
-                self._searches.append(start_on_node(node, leftover_groups, self._owner))
+                self._searches.append(self._search(node))
+
+    def _search(self, node: str) -> Future[set[str]]:
+        if self._here:
+            return start_thread(leftover_groups, self._owner)
+        return start_on_node(node, leftover_groups, self._owner).future()  # type: ignore[no-any-return]

@@ -32,6 +32,24 @@ LONG_RUN_SETTINGS = {
     "RAY_maximum_gcs_dead_worker_cached_count": "200",
     "RAY_max_direct_call_object_size": str(1 << 20),  # a group's history may pass the default of 100 KiB, and the object store is slow
 }
+# Timers and threads of Ray that serve nothing that we use. None of them detects a failure or delays an actor.
+QUIET_SETTINGS = {
+    # Statistics, which only the dashboard shows
+    "RAY_event_stats": "0",
+    "RAY_enable_metrics_collection": "0",
+    "RAY_io_context_monitor_probe_interval_ms": "10000",
+    "RAY_debug_dump_period_milliseconds": "60000",
+    # Load reports for an autoscaler; we ask it for nodes directly
+    "RAY_gcs_pull_resource_loads_period_milliseconds": "10000",
+    "RAY_report_worker_backlog_interval_ms": "10000",
+    # Upkeep of the object store, which our messages bypass
+    "RAY_object_manager_rpc_threads_num": "1",
+    "RAY_object_manager_timer_freq_ms": "1000",
+    "RAY_raylet_check_gc_period_milliseconds": "10000",
+    "RAY_local_fs_monitor_interval_ms": "10000",
+    # Removal of surplus workers
+    "RAY_kill_idle_workers_interval_ms": "2000",
+}
 
 T = TypeVar("T")
 _calls = Calls(32)
@@ -39,7 +57,9 @@ _calls = Calls(32)
 
 def ray_environment(token: str | None, loopback: bool = True) -> dict[str, str]:
     """Return the environment that a cluster's processes and drivers must share. Set it before they import Ray."""
-    settings = LONG_RUN_SETTINGS | {
+    settings = {
+        **LONG_RUN_SETTINGS,
+        **QUIET_SETTINGS,
         # A dead node refuses the health check, so it counts as lost after 1.5 s. A slow one has 30 s.
         "RAY_health_check_initial_delay_ms": "1000",
         "RAY_health_check_period_ms": "500",

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray.idle_workers import REFILL_DELAY_S, WORKER_START_S, Refill, refill
+from orchestrator.adapters.ray.idle_workers import ALERT_S, REFILL_DELAY_S, WORKER_START_S, Refill, may_rest, refill
 from orchestrator.settings import load
 from workers.contract.health import WarmPolicy
 
@@ -27,6 +27,12 @@ def test_a_used_worker_is_replaced_once(
 ) -> None:
     pids = frozenset(used)
     assert refill(Refill(due_at, frozenset({7})), idle, pids, has_job, now=0) == (starts, (next_due_at, pids))
+
+
+def test_checks_rest_only_when_no_worker_is_missing_or_about_to_be_taken() -> None:
+    assert may_rest([Refill(), Refill()], ALERT_S)
+    assert not may_rest([Refill(), Refill()], ALERT_S - 1)
+    assert not may_rest([Refill(), Refill(due_at=0.0)], 10 * ALERT_S)
 
 
 def test_the_setting(tmp_path: Path) -> None:

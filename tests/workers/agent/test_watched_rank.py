@@ -1,0 +1,107 @@
+"""An agent skips the complete reading of routine steps, but notices progress and all that is urgent at its next look."""
+
+from __future__ import annotations
+
+import math
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.report import RankPhase
+from keepstep.protocol.status_page import StatusPage
+from tests.workers.make import GENERATION, order, silent
+from workers.agent import watched_rank
+from workers.agent.rank_reports import Window, urgent
+from workers.agent.watched_rank import WatchedRank
+
+
+@pytest.fixture
+def page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StatusPage:
+    monkeypatch.setattr(watched_rank, "REPORT_AGE_S", math.inf)
+    return StatusPage.create(NodeFiles(tmp_path).status_page(0), GENERATION, 1)
+
+
+def train(page: StatusPage, step: int) -> None:
+    page.progress()
+    page.mark_weights(step, is_ruined=False)
+    page.metrics({"loss": 1 / step})
+    page.finish_step(step, time.time())
+
+
+def watch(shm: Path, await_step: int = 1) -> WatchedRank:
+    rank = WatchedRank(silent(0, pid=None), order(await_step=await_step), Window(), shm, [])
+    for _ in range(3):
+        rank.follow()
+    return rank
+
+
+@pytest.mark.parametrize("is_counted", [False, True])
+def test_a_routine_step_is_a_sign_of_life_once(tmp_path: Path, page: StatusPage, is_counted: bool) -> None:
+    if is_counted:
+        page = StatusPage.create(NodeFiles(tmp_path).counted_steps(0), GENERATION, 1)
+    else:
+        page.attach()
+    train(page, 1)
+    rank = watch(tmp_path)
+    rank.signs.shown_at = 0.0
+    rank.follow()
+    assert rank.signs.shown_at == 0.0
+    train(page, 2)
+    rank.follow()
+    assert rank.report.step == 1
+    assert rank.signs.batches == (0 if is_counted else 2)
+    assert (shown_at := rank.signs.shown_at) > 0.0
+    rank.read_board()
+    assert (rank.report.step, rank.signs.shown_at) == (2, shown_at)  # or a hang would be noticed later
+
+
+URGENT: dict[str, Callable[[StatusPage, NodeFiles], object]] = {
+    "exception": lambda page, _: page.failed(),
+    "pause": lambda page, _: page.phase(RankPhase.PAUSED),
+    "restore": lambda page, _: page.restored(1),
+    "no more reports": lambda page, _: page.detach(),
+    "NaN weights": lambda page, _: page.mark_weights(2, is_ruined=True),
+    "NaN metric": lambda page, _: page.metrics({"norm": math.nan}, {"norm": 2}),
+    "protection": lambda _, files: files.protection(0).write_text('{"level": "none", "reason": "it saves nothing"}'),
+}
+
+
+@pytest.mark.parametrize("change", URGENT)
+def test_the_next_look_finds_what_is_urgent(tmp_path: Path, page: StatusPage, change: str) -> None:
+    page.attach()
+    train(page, 1)
+    rank = watch(tmp_path)
+    before = urgent(rank.report)
+    URGENT[change](page, NodeFiles(tmp_path))
+    rank.follow()
+    assert urgent(rank.report) != before
+
+
+def test_the_first_new_step_is_not_routine(tmp_path: Path, page: StatusPage) -> None:
+    page.attach()
+    train(page, 1)
+    rank = watch(tmp_path, await_step=2)
+    assert rank.report.new_step_at is None
+    train(page, 2)
+    rank.follow()
+    assert rank.report.new_step_at is not None
+
+
+@pytest.mark.usefixtures("page")
+def test_the_first_counted_step_is_not_routine(tmp_path: Path) -> None:
+    rank = watch(tmp_path)
+    train(StatusPage.create(NodeFiles(tmp_path).counted_steps(0), GENERATION, 1), 1)
+    rank.follow()
+    assert rank.report.counted
+
+
+@pytest.mark.usefixtures("page")
+def test_a_truncated_page_is_not_touched(tmp_path: Path) -> None:
+    rank = watch(tmp_path)
+    os.truncate(NodeFiles(tmp_path).status_page(0), 0)
+    rank.follow()
+    assert rank.problem == "its status page was truncated"
