@@ -10,6 +10,7 @@ import contextlib
 import os
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -46,7 +47,7 @@ def choose_pause(sent_s: float, step_s: float) -> float:
     """Return the seconds of rest after a transfer that took ``sent_s``. Within two steps, it makes no rank skip a snapshot."""
     if step_s >= LONG_STEP_S:
         return max(0.0, sent_s - 2 * step_s) * (1 / SKIPPING_SHARE - 1)
-    return max(LONG_STEP_S, sent_s * (1 / SHARE - 1))
+    return max(2 * LONG_STEP_S, sent_s * (1 / SHARE - 1))
 
 
 @dataclass(frozen=True)
@@ -80,6 +81,7 @@ class CopySender:
         self.problem: str | None = None
         self._overtaken = overtaken
         self._failures = 0
+        self._durations = deque([0.0], maxlen=3)  # of the newest transfers
         self._awaits_sketches = False  # of the step after ``step``
         self._ended = threading.Event()
         self._channel: Channel | None = None
@@ -98,12 +100,17 @@ class CopySender:
                 if begun >= due_at and self._find_newest() > self.step:
                     self._send_newest()
                     self._failures = 0
-                    due_at = time.monotonic() + (choose_pause(time.monotonic() - begun, self.step_s) if self.step_s else LONG_STEP_S)
+                    due_at = time.monotonic() + self._note_duration(begun)
                 elif self._awaits_sketches and self._progress() > self.step:
                     self._send_late_sketches()
             except Exception as error:  # the job can write anything into its slots
                 self._count_failure(error)
-                due_at = time.monotonic() + max(LONG_STEP_S, choose_pause(time.monotonic() - begun, self.step_s))
+                due_at = time.monotonic() + max(LONG_STEP_S, self._note_duration(begun))
+
+    def _note_duration(self, begun: float) -> float:
+        """Return the next pause. The fastest of three transfers decides, because a holder needs new pages for its first two."""
+        self._durations.append(time.monotonic() - begun)
+        return choose_pause(min(self._durations), self.step_s)
 
     def _choose_sleep(self, due_at: float) -> float:
         """Small snapshots ring no bell, so we look a few times in each step."""

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -20,6 +21,7 @@ from keepstep.protocol.verification import Verification
 from keepstep.snapshot.format import rank_file
 from tests.workers.local_agents import led_spec
 from workers.contract.messages import Grant, GroupReport, NodePlace, NodeReport, Outcome
+from workers.state.copy_store import CopyStore
 
 if TYPE_CHECKING:
     from tests.workers.local_group import Group
@@ -205,5 +207,27 @@ def test_holders_come_and_go_and_a_frozen_one_delays_nothing(tmp_path: Path, mon
             await job.group.coordinator.end(0.0, True, 1)
             await job.group.until(lambda: job.report.outcome)
             assert await asyncio.wait_for(job.group.coordinator.close(1), 30)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.exhaustive
+def test_a_single_process_that_outruns_its_copy_gets_rounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        async with copied(tmp_path, monkeypatch) as job:
+            monkeypatch.setattr("workers.state.copy_sender.ASIDE_BYTES", 0)
+            monkeypatch.setattr("workers.state.copy_sender.TRIES", 1000)
+            holder: Any = job.group.holders[1].agent
+            agent = job.group.actors[0].agent
+
+            def lag_three_steps() -> None:
+                step = agent.ranks.finished_step() + 3
+                while agent.ranks.living and agent.ranks.finished_step() < step:
+                    time.sleep(0.005)
+
+            CopyStore(holder.shm, lag_three_steps, lambda: None).serve(holder.port)
+            (tmp_path / "work/until").write_text(str(10**9))
+            await job.group.until(lambda: (job.copied_step or 0) > 1, WAIT_S)
+            assert agent.redundancy.rounds is not None
 
     asyncio.run(scenario())

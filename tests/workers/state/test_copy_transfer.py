@@ -161,7 +161,7 @@ def test_a_sender_that_is_always_overtaken_asks_for_rounds_and_gives_up(pair: Pa
     assert (asked, sender.step, pair.store.list_steps()) == ([True], 0, [])
 
 
-@pytest.mark.parametrize(("sent_s", "step_s", "pause_s"), [(1.5, 2.0, 0.0), (10.0, 2.0, 18.0), (0.002, 0.01, 1.0), (1.0, 0.2, 9.0)])
+@pytest.mark.parametrize(("sent_s", "step_s", "pause_s"), [(1.5, 2.0, 0.0), (10.0, 2.0, 18.0), (0.002, 0.01, 2.0), (1.0, 0.2, 9.0)])
 def test_the_pause_bounds_the_cost(sent_s: float, step_s: float, pause_s: float) -> None:
     assert choose_pause(sent_s, step_s) == pytest.approx(pause_s)
 
