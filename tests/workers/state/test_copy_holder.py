@@ -231,3 +231,16 @@ def test_a_single_process_that_outruns_its_copy_gets_rounds(tmp_path: Path, monk
             assert agent.redundancy.rounds is not None
 
     asyncio.run(scenario())
+
+
+@pytest.mark.exhaustive
+def test_a_drain_loses_no_step_and_ends_the_holder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        async with copied(tmp_path, monkeypatch, PLAIN + "    time.sleep(0.05)") as job:
+            (tmp_path / "work/until").write_text(str(10**9))
+            await job.grant(nodes=(NodePlace(2, "other"),), draining=frozenset({0}))
+            await job.group.until(lambda: job.nodes.held == {2} and not job.group.holders[1].agent.shm.exists(), WAIT_S)
+            assert any("from peer; 0 steps lost" in event.message for event in job.report.events)
+            assert "StateUnusable" not in [event.reason for event in job.report.events]
+
+    asyncio.run(scenario())
