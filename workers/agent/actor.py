@@ -66,7 +66,6 @@ from workers.policy.group import Found, SavedGroup, Stamp
 from workers.state.copies import keep_for
 from workers.state.keeping import Relay
 from workers.state.parity import Parity
-from workers.state.parity_file import drop_parity
 from workers.system.background import in_thread
 
 LAUNCH_WAIT_S = 20.0  # a launch waits this long for the job's files, and again for its GPUs; then the coordinator repeats it
@@ -218,9 +217,10 @@ class Agent(Supervisor):
         if order.restore.held_step is not None:
             pin(self.shm, self.ranks.numbers, order.restore.held_step)
         keep_for(self.shm, self.ranks.numbers, self.spec.world_size, restored or order.restore.step)
-        drop_parity(self.shm, lambda head: head.step <= restored)
+        parity = Parity(self.shm, order.parity_group, self.spec.world_size, order.generation, restored)
+        parity.take_over(self.parity, restored)
+        self.parity = parity
         self.inheritance.begin(self.spec.attempt, order.generation, restored)
-        self.parity = Parity(self.shm, order.parity_group, self.spec.world_size, order.generation, restored)
         self.redundancy.begin(order, restored, self.parity)
         self.survey.clear()
         self.fetch.release_ranks()

@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import os
 import threading
 from collections.abc import Collection, Iterator, Sequence
@@ -22,7 +23,7 @@ from keepstep.snapshot.slots import COMPLETE, Header, Part
 from keepstep.snapshot.tree import StateError
 from workers.contract.agent_messages import Member
 from workers.state.channel import Channel
-from workers.state.parity_file import HEAD, Head, ParityFile, parity_files, read_description, read_head, row_at
+from workers.state.parity_file import HEAD, Head, ParityFile, drop_parity, parity_files, read_description, read_head, row_at
 from workers.state.sources import Address, Found, Read
 from workers.state.stripes import ReadRows, Stripe, give_way, xor
 from workers.system.background import start_thread
@@ -58,11 +59,28 @@ class Parity:
         self._shm, self._members, self._world_size, self._generation = shm, members, world_size, generation
         local_ranks = range(max((len(member.ranks) for member in members), default=0))
         self._files = [[ParityFile(NodeFiles(shm).parity(local, slot)) for slot in range(2)] for local in local_ranks]
+        self._shape = (world_size, len(members), len(local_ranks))
         self._kept = frozenset({restored})
         self._channels: set[Channel] = set()
+        self._writes: list[futures.Future[None]] = []  # of the newest step, by local rank
         self._interrupted = futures.Future[None]()
         self._lock = threading.Lock()  # no file or channel is taken after ``interrupt`` has returned
         self._reserving = threading.Lock()  # or all local ranks would count on the same free memory
+
+    def take_over(self, before: Parity, restored: int) -> None:
+        """End the previous generation's parity, and discard what is incomplete or newer than ``restored``. Raises OSError.
+
+        After a restore from memory, the files keep their pages and mappings, because new ones cost more than the parity itself."""
+        before.interrupt()
+        is_idle = all(write.done() for write in before._writes)
+        if not (restored and self._files and is_idle and before._shape == self._shape):
+            drop_parity(self._shm, lambda head: head.step <= restored)
+            return
+        self._files = [[copy.copy(file) for file in pair] for pair in before._files]
+        for path, _, head in parity_files(self._shm):
+            if head and head.step > restored:
+                with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
+                    file.write(bytes(SUM))
 
     def keep(self, steps: Collection[int]) -> None:
         """Never touch the parity of ``steps``. That of other steps may be reused."""
@@ -70,7 +88,9 @@ class Parity:
 
     def protect(self, step: int) -> None:
         """Write the parity of ``step``, for all local ranks at once. Blocks. Raises StateError, OSError, ConnectionError."""
-        calls = [start_thread(self._protect, step, local) for local in range(len(self._files))]
+        with self._lock:
+            self._check()
+            calls = self._writes = [start_thread(self._protect, step, local) for local in range(len(self._files))]
         for call in calls:
             futures.wait([call, self._interrupted], return_when=futures.FIRST_COMPLETED)
         self._check()

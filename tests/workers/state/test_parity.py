@@ -6,6 +6,7 @@ import contextlib
 import shutil
 import socket
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
@@ -245,3 +246,51 @@ def test_an_interrupt_does_not_wait_for_a_silent_node(tmp_path: Path) -> None:
             parity.interrupt()
             with pytest.raises(StateError, match="has ended"):
                 call.result(20)
+
+
+def follow(nodes: Nodes, restored: int, ranks: Sequence[int] = (1, 2)) -> None:
+    """Begin the next generation on the first node."""
+    parity = Parity(nodes.shm[0], [Member(nodes.ports[rank], (rank,)) for rank in ranks], len(ranks) + 1, 1, restored)
+    parity.take_over(nodes.parity[0], restored)
+    nodes.parity[0] = parity
+
+
+@pytest.mark.parametrize("is_torn", [False, True])
+def test_a_restart_discards_newer_parity_but_keeps_its_memory(make: Make, is_torn: bool) -> None:
+    nodes = make(EVEN)
+    nodes.protect(1)
+    nodes.protect(2)
+    if is_torn:
+        flip(nodes.file(0, 2)[0], 0)
+
+    def list_mappings() -> list[str]:
+        return [line for line in Path("/proc/self/maps").read_text().splitlines() if f"{nodes.shm[0]}/parity" in line]
+
+    mapped = list_mappings()
+    follow(nodes, restored=1)
+    assert [held.step for held in held_parity(nodes.shm[0])] == [1]
+    assert nodes.accepted(1, 1) == nodes.original(1, 1)
+    nodes.protect(3)
+    assert nodes.accepted(1, 3) == nodes.original(1, 3)
+    assert (len(mapped), list_mappings()) == (2, mapped)
+
+
+@pytest.mark.parametrize(("restored", "ranks", "files"), [(0, (1, 2), 0), (1, (1,), 1), (1, (), 1)], ids=["storage", "smaller", "alone"])
+def test_other_restarts_free_the_parity_that_they_discard(make: Make, restored: int, ranks: tuple[int, ...], files: int) -> None:
+    nodes = make(EVEN)
+    nodes.protect(1)
+    follow(nodes, restored, ranks)
+    assert len(list(nodes.shm[0].glob("parity*"))) == files
+
+
+def test_a_file_that_an_old_thread_may_still_write_is_not_reused(make: Make) -> None:
+    nodes = make(EVEN)
+    nodes.protect(1)
+    nodes.protect(2)
+    nodes.snapshot(3)
+    with nodes.parity[0]._reserving:  # holds the thread after it has opened its file
+        call = start_thread(nodes.parity[0].protect, 3)
+        while len(held_parity(nodes.shm[0])) == 2 and not call.done():
+            time.sleep(0.001)
+        follow(nodes, restored=2)
+    assert list(nodes.shm[0].glob("parity*")) == [nodes.file(0, 2)[0]]
