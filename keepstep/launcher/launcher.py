@@ -30,7 +30,7 @@ from keepstep.launcher.launch_settings import apply_launch
 from keepstep.launcher.libraries import UnsafeImport, libraries_of, missed_secret, preload_libraries
 from keepstep.launcher.process_tree import adopt_orphans, children, os_state, send_signal
 from keepstep.launcher.rank_process import reset_signals, run_rank  # imported here because it would cost each rank 15 ms
-from keepstep.launcher.standby import prefault, wait_for_order
+from keepstep.launcher.standby import wait_for_order
 from keepstep.launcher.started_device import started_device
 from keepstep.launcher.termination import Termination
 from keepstep.launcher.translation import rank_command
@@ -69,7 +69,7 @@ _KILL_TIMEOUT_S = 5.0  # a killed process that still exists after this time is s
 
 @dataclass(frozen=True)
 class Standby:
-    rank_pid: int  # whose memory it prepares
+    ranks: dict[int, int]  # the running ones, by pid
 
 
 @dataclass(frozen=True)
@@ -155,7 +155,6 @@ class Launcher:
         return None
 
     def fork_standby(self) -> Child | None:
-        rank_pid = next(iter(self.ranks))
         parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         parent_end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
         with child_end:
@@ -167,7 +166,7 @@ class Launcher:
             if pid == 0:
                 parent_end.close()
                 self.close_standby_sockets()
-                return Child(Standby(rank_pid), child_end.detach())
+                return Child(Standby(self.ranks), child_end.detach())
         self.standbys[pid] = parent_end
         return None
 
@@ -443,9 +442,8 @@ def _read_config(file: Path, launcher: Launcher) -> LauncherConfig:
 
 def _run_child(child: Child, config: LauncherConfig, cold: str | None) -> None:
     match child.task:
-        case Standby(rank_pid):
-            prefault(rank_pid)
-            if (order := wait_for_order(child.fd)) is None:
+        case Standby(ranks):
+            if (order := wait_for_order(child.fd, Path(config.shm), ranks)) is None:
                 os._exit(0)
             sys.exit(run_rank(config, *order, cold=bool(cold)))
         case StartRank():

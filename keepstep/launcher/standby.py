@@ -3,6 +3,8 @@
 A fork shares all memory with its launcher. The first write to a page, or the first read of a library page, costs a page fault and often a
 copy. These faults take more than half of a rank's time to its first step. A standby has the same memory layout as a running rank, so it
 takes the faults for that rank's pages in advance. This costs tens of MB of private memory, not a full copy.
+
+It waits for the rank's first step. Before that, it would slow down the rank's start, and miss many of its pages.
 """
 
 from __future__ import annotations
@@ -11,10 +13,20 @@ import contextlib
 import ctypes
 import os
 import re
+import resource
+import select
 import socket
+import time
+from collections.abc import Mapping
+from pathlib import Path
 
 from keepstep.protocol.messages import MESSAGE_BYTES, StartRank, decode
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.status_page import StatusPage
+from keepstep.snapshot.room import free_memory
 
+FIRST_STEP_S = 60.0  # some scripts report no steps
+FIRST_STEP_POLL_MS = 500
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 _POPULATE_READ, _POPULATE_WRITE = 22, 23  # madvise(2) since Linux 5.14; older kernels refuse, and the faults come later
 _MAPPING = re.compile(r"([0-9a-f]+)-([0-9a-f]+) ...p \S+ \S+ \d+ *([^\[].*)?$")  # private mappings, except the kernel's own such as [stack]
@@ -43,8 +55,36 @@ def _mappings() -> list[tuple[int, int]]:
     return [(int(m[1], 16), int(m[2], 16)) for m in found if m is not None]
 
 
-def wait_for_order(socket_fd: int) -> tuple[StartRank, int] | None:
-    """Wait until this process must become a rank. Returns the order and the log pipe; None if the launcher no longer needs it."""
+def wait_for_order(socket_fd: int, shm: Path, ranks: Mapping[int, int]) -> tuple[StartRank, int] | None:
+    """Wait until this process must become a rank. Returns the order and the log pipe; None if the launcher no longer needs it.
+
+    ``ranks``: the running ones, by pid."""
+    pid, rank = next(iter(ranks.items()))
     with socket.socket(fileno=socket_fd) as link:
+        if _await_first_step(link, NodeFiles(shm).status_page(rank)) and _has_room(len(ranks)):
+            prefault(pid)
         data, fds, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 1)
     return (decode(data, StartRank), fds[0]) if data else None
+
+
+def _await_first_step(link: socket.socket, status_page: Path) -> bool:
+    """Wait at most FIRST_STEP_S. Return False at once if the launcher sends an order or closes ``link``."""
+    orders = select.poll()
+    orders.register(link, select.POLLIN)
+    deadline = time.monotonic() + FIRST_STEP_S
+    while not _has_stepped(status_page) and time.monotonic() < deadline:
+        if orders.poll(FIRST_STEP_POLL_MS):
+            return False
+    return True
+
+
+def _has_stepped(status_page: Path) -> bool:
+    with contextlib.suppress(OSError, ValueError), contextlib.closing(StatusPage.open(status_page)) as page:
+        return page.step > 0
+    return False
+
+
+def _has_room(standbys: int) -> bool:
+    """Return whether memory would suffice even if each standby copied all that it shares with the launcher."""
+    shared_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+    return free_memory() > standbys * shared_bytes

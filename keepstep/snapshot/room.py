@@ -29,6 +29,11 @@ def free_bytes(shm: Path, evict: bool = False) -> int:
     return min([shutil.disk_usage(shm).free, *_of_machine(), *_of_groups(evict)])
 
 
+def free_memory() -> int:
+    """Return how many bytes of private memory this process can add now; 0 if that is unknown."""
+    return min([*_of_machine(), *_of_groups(evict=False)], default=0)
+
+
 def cgroup_percent() -> float:
     """Return how much of its limit the fullest cgroup of this process uses, without cached files; 0 if there is no limit."""
     shares = [0.0]

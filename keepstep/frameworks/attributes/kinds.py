@@ -33,7 +33,7 @@ _TOOL_MODULES = ("torch.utils.", "torch.accelerator", "torch.profiler", "torch.d
 _CSV_TYPES = (type(csv.reader([])), type(csv.writer(io.StringIO())), type(csv.reader([]).dialect))
 FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, type)
 _TOOL_TYPES = (*FUNCTIONS, types.MethodType, types.ModuleType, io.IOBase, np.ufunc, partial, weakref.ref)
-_ASSIGNED = re.compile(r"\bself\.(\w+)(?:: [^=\n]+)? = ")
+_ASSIGNED = re.compile(r"self\.(?<=\bself\.)(\w+)(?:: [^=\n]+)? = ")  # a search that begins with a literal is much faster
 
 
 def package_of(kind: type) -> str:

@@ -6,11 +6,15 @@ import mmap
 import os
 import resource
 import signal
+import socket
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.standby import prefault
+from keepstep.launcher.standby import prefault, wait_for_order
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.status_page import StatusPage
 
 PAGES = 500
 
@@ -81,3 +85,34 @@ def test_nothing_is_prefaulted_from_a_rank_that_has_ended(memory: mmap.mmap) -> 
         os._exit(0)
     os.waitpid(gone, 0)
     assert in_fork(lambda: (prefault(gone), touch(memory, 0, PAGES))[1]) >= PAGES
+
+
+@pytest.mark.parametrize(
+    ("step", "limit_s", "free_kb", "prepares"),
+    [(1, 600, 10**9, True), (0, 600, 10**9, False), (0, 0, 10**9, True), (1, 600, 1000, False)],
+    ids=["trains", "starts", "reports no steps", "little memory"],
+)
+def test_a_standby_prepares_once_the_rank_trains_and_only_with_room(
+    memory: mmap.mmap, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int, limit_s: float, free_kb: int, prepares: bool
+) -> None:
+    (meminfo := tmp_path / "meminfo").write_text(f"MemAvailable: {free_kb} kB")
+    monkeypatch.setattr("keepstep.snapshot.room.MEMINFO", meminfo)
+    monkeypatch.setattr("keepstep.launcher.standby.FIRST_STEP_S", limit_s)
+    StatusPage.create(NodeFiles(tmp_path).status_page(3), 0, 0).finish_step(step, 1.0)
+
+    def stand_by() -> int:
+        launcher, link = socket.socketpair()
+        if (rank := os.fork()) == 0:
+            touch(memory, 0, PAGES)
+            launcher.send(b"!")
+            signal.pause()
+        try:
+            link.recv(1)
+            launcher.shutdown(socket.SHUT_WR)
+            wait_for_order(link.detach(), tmp_path, {rank: 3})
+            return touch(memory, 0, PAGES)
+        finally:
+            os.kill(rank, signal.SIGKILL)
+            os.waitpid(rank, 0)
+
+    assert (in_fork(stand_by) < PAGES) == prepares
