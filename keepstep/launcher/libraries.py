@@ -11,7 +11,7 @@ import os
 import random
 import sys
 import threading
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec
 from itertools import chain, groupby
@@ -34,6 +34,8 @@ USED_LATER = {
     "transformers.trainer": ("deepspeed", "keepstep.transformers"),
     "deepspeed": ("torch._inductor.compile_fx", "torch._dynamo.repro.after_dynamo"),
 }
+# On CPUs, `deepspeed.initialize` first probes compilers for over a second. On GPUs it does not, and the probe would query the device.
+DEEPSPEED_PROBE = "deepspeed.ops.__compatible_ops__"
 PATCH_LATER_IMPORTS = {"unsloth", "comet_ml", "gevent", "eventlet"}
 # Scripts often set these first, and libraries hardly read them at import.
 HARMLESS = {*READ_LATER, "TOKENIZERS_PARALLELISM", "WANDB_PROJECT", "CUBLAS_WORKSPACE_CONFIG", "XLA_FLAGS"}
@@ -98,8 +100,7 @@ def preload_libraries(program: Program, names: Sequence[str], secrets: Collectio
     ``secrets``: names of the job's secrets. ``careful``: try each library in a fork first."""
     left: dict[str, str] = {}
     sys.argv = list(program.argv)  # torchtitan, for one, takes its arguments at import
-    later = (name for library, modules in USED_LATER.items() if library in sys.modules for name in modules)
-    for library, group in chain(groupby(names, _library), groupby(later, _library)):
+    for library, group in chain(groupby(names, _library), groupby(_used_later(), _library)):
         if library in left or find_spec(library) is None:  # the program may not need it
             continue
         os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # otherwise torch.cuda.is_available() breaks CUDA in forks
@@ -112,6 +113,15 @@ def preload_libraries(program: Program, names: Sequence[str], secrets: Collectio
         if isinstance(generator := getattr(sys.modules.get(module), name, None), random.Random):
             os.register_at_fork(after_in_child=generator.seed)
     return left
+
+
+def _used_later() -> Iterator[str]:
+    """Yield what the loaded libraries need when they are used. Each import may add to that."""
+    for library, names in USED_LATER.items():
+        if library in sys.modules:
+            yield from names
+    if "deepspeed" in sys.modules and os.environ.get("DS_ACCELERATOR") == "cpu":
+        yield DEEPSPEED_PROBE
 
 
 def _load(names: list[str], folders: list[str], secrets: Collection[str]) -> str | None:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -161,3 +164,20 @@ def test_each_rank_draws_its_own_random_numbers(launch: Callable[..., Launched])
     code = "import random, numpy, torch; print(random.random(), numpy.random.rand(), torch.rand(1, dtype=float).item())"
     launcher = launch(["python", "-c", code], framework="pytorch")
     assert len({number for _ in range(2) for number in launcher.run()[1].split()}) == 6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("accelerator", "probes"), [("cpu", True), ("cuda", False)])
+def test_the_launcher_runs_the_probe_of_deepspeed_only_for_cpus(tmp_path: Path, accelerator: str, probes: bool) -> None:
+    for package, text in {"deepspeed": "", "deepspeed/ops": "def __getattr__(name): print(name)"}.items():
+        (tmp_path / package).mkdir()
+        (tmp_path / package / "__init__.py").write_text(text)
+    code = f"""
+import sys
+from keepstep.launcher.libraries import USED_LATER, Program, preload_libraries
+sys.path.insert(0, {str(tmp_path)!r})
+USED_LATER.clear()  # torch would take seconds
+assert not preload_libraries(Program("python", [], "code", [""]), ["deepspeed"], (), careful=False)
+"""
+    output = subprocess.check_output([sys.executable, "-c", code], env=os.environ | {"DS_ACCELERATOR": accelerator}, text=True)
+    assert ("__compatible_ops__" in output) == probes
