@@ -55,6 +55,8 @@ def local(array: Any) -> Any:
     """Return the piece that this rank owns of a DTensor, a distributed variable, or a parameter that DeepSpeed has partitioned.
 
     For a tensor subclass, return the largest tensor inside."""
+    if is_a(array, "torch.distributed.tensor.DTensor"):
+        return local(array._local_tensor)
     if is_variable(array):  # reading all replicas may start a collective
         inner = vars(array).get("_value", vars(array).get("_variable", array))
         return (getattr(inner, "__dict__", {}).get("_values") or [array])[0]

@@ -49,7 +49,7 @@ TENSORS = Patch(
     "copy tensors and notice their changes",
     {
         "torch": "_foreach_copy_ Tensor._base Tensor._version",
-        "distributed": "tensor.DTensor._local_tensor _functional_collectives.AsyncCollectiveTensor",
+        "distributed": "tensor.DTensor._local_tensor tensor.DTensor._spec _functional_collectives.AsyncCollectiveTensor",
     },
 )
 MODULES = Patch(

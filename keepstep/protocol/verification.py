@@ -9,6 +9,7 @@ import json
 import os
 import struct
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Annotated
 
@@ -97,9 +98,14 @@ def read_sketches(shm: Path, rank: int) -> dict[int, SketchFile]:
     return {sketch.header.base_step: sketch for sketch in sorted(found, key=lambda sketch: sketch.header.generation)}
 
 
+@lru_cache(maxsize=RANK_SLOTS)  # building a path takes longer than the write
+def _sketch_name(shm: Path, rank: int, slot: int) -> bytes:
+    return os.fsencode(NodeFiles(shm).sketch(rank, slot))
+
+
 def write_sketch(shm: Path, rank: int, slot: int, sketch: SketchFile) -> None:
     """Overwrite a slot. Raises OSError."""
-    file = os.open(NodeFiles(shm).sketch(rank, slot), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
+    file = os.open(_sketch_name(shm, rank, slot), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
     try:
         os.pwrite(file, sketch.pack(), 0)
     finally:

@@ -19,7 +19,7 @@ from keepstep.protocol.rank_config import background_bytes
 from keepstep.rank.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.reasons import COPIES_BLOCK
 from keepstep.snapshot.draft import Draft
-from keepstep.snapshot.flight import Flight
+from keepstep.snapshot.flight import CopyThread, Flight
 from keepstep.snapshot.steady import Owned, Split, Steady
 
 PROBATION = 2  # updates
@@ -41,6 +41,7 @@ class Background:
         self.problem: str | None = None
         self.flight: Flight | None = None
         self.is_typical = False  # the newest flight costs what later ones will
+        self._thread: CopyThread | None = None
         self._probation = PROBATION
         self._on_probation: tuple[int, Steady] | None = None  # with its step
         self._split: Split | None = None  # of the newest flight
@@ -77,9 +78,10 @@ class Background:
         self._follow_updates(draft.devices)
         whole = self._probation > 0 or draft.header.pinned  # a checkpoint outlives the job
         try:
+            self._thread = self._thread or CopyThread()
             with sys.modules["torch"].no_grad():
                 steady = Steady(self._split, draft.arrays, owned, whole)
-                self.flight = Flight(draft, steady, commit)
+                self.flight = Flight(draft, steady, commit, self._thread)
         except RuntimeError:  # out of memory or threads. A broken device fails in the blocking copy too
             return False
         self.is_typical = not whole
@@ -116,12 +118,16 @@ class Background:
         return flight
 
     def close(self) -> None:
-        """Remove the hooks. A flight that was not landed gets little time."""
-        if self.flight:
-            self.flight.abandon(PATIENCE_S)
+        """Remove the hooks, and end the thread. A flight that was not landed gets little time."""
+        if self._thread and os.getpid() == self._process:
+            self._thread.stop()
+            if self.flight:
+                self.flight.abandon(PATIENCE_S)
+            if self.flight is None or self.flight.has_ended:
+                self._thread.join()
         if self._hooks:
             self._hooks.close()
-        self.flight = self._hooks = self._on_probation = None
+        self.flight = self._thread = self._hooks = self._on_probation = None
 
     # -- the gate. Any thread may call it, and a fork has no copy to wait for
 

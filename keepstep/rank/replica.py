@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import time
 from typing import Any
 
@@ -49,12 +50,15 @@ class Replica:
     def mark_snapshot(self, shared: dict[str, Any], own: OwnState) -> None:
         """Make a snapshot hold the whole replica, once the agent has asked for that. If the adapter has, replicas differ on purpose."""
         self._exists = self._place.world_size > 1 and any(shared.values()) and not own.has_own_replica
-        if self._exists and self.separate_from is None and self._separation and self._separation.exists():
+        if self._exists and self.separate_from is None and self._is_separation_ordered():
             self.separate_from = self._stage.job_steps
         own.has_own_replica |= self.separate_from is not None
-        if not (self._exists or self._published) and self._stage.stepped and self._separation and self._separation.exists():
+        if not (self._exists or self._published) and self._stage.stepped and self._is_separation_ordered():
             with contextlib.suppress(OSError):  # the order was meant for an earlier stage, but all checkpoints wait for an answer
                 self._announce({}, Occasion.TRAINING, 0, self._stage.job_steps)
+
+    def _is_separation_ordered(self) -> bool:
+        return self._separation is not None and os.access(self._separation, os.F_OK)
 
     def check_snapshot(self, shared: dict[str, Any], may_be_stored: bool, is_regular: bool = True) -> float:
         """Publish a digest if this snapshot needs one, and return the seconds. Call it before the snapshot is complete."""

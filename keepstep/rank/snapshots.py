@@ -308,6 +308,7 @@ class Snapshots:
         return True
 
     @partial(STOPWATCH.timed, CHECKPOINT)
+    @_without_gc()
     def _save(self, pin: bool, is_regular: bool, is_last: bool) -> None:
         stage, writer, begun = self._stage, self.writer, time.perf_counter()
         assert writer is not None

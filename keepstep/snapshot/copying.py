@@ -185,9 +185,17 @@ def _assign(view: Any, array: Any) -> None:
 def plain_address(array: Any) -> int | None:
     """Return the address of the array's bytes if they are in host memory in storage order, else None."""
     if hasattr(array, "data_ptr"):
-        plain = array.device.type == "cpu" and array.is_contiguous() and not array.is_conj() and not array.is_neg()
+        plain = array.is_cpu and array.is_contiguous() and not array.is_conj() and not array.is_neg()
         return int(array.data_ptr()) if plain else None
     return int(array.__array_interface__["data"][0]) if array.flags.c_contiguous else None
+
+
+def host_bytes(array: Any) -> Any:
+    """Return the bytes at the ``plain_address`` as a buffer, or None. It does not keep the array alive.
+
+    It runs no torch operation, which is slow in cold caches. And after ``tensor.numpy()``, torch could never resize that storage again."""
+    address = plain_address(array)
+    return (ctypes.c_char * array.nbytes).from_address(address) if address else None
 
 
 def _torch_view(memory: mmap.mmap, spec: LeafSpec, offset: int) -> Any:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Sequence
 from typing import Any
 
 from keepstep.protocol.replicas import digest_bytes
-from keepstep.snapshot.copying import plain_address
+from keepstep.snapshot.copying import host_bytes
 from keepstep.snapshot.fingerprint import fingerprints
 from keepstep.snapshot.tree import is_torch, spec_of
 
@@ -24,10 +23,11 @@ def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], in
 
 
 def _digest_on_host(array: Any) -> int:
-    """Read by address: after ``tensor.numpy()``, torch can never resize that tensor's storage again."""
     import numpy as np
 
+    if is_torch(array) and (data := host_bytes(array)):
+        return digest_bytes(data)
     dense = array.detach().cpu().resolve_neg().contiguous() if is_torch(array) else np.ascontiguousarray(array)
-    if not (address := plain_address(dense)):
+    if not (data := host_bytes(dense)):
         raise ValueError("the array's memory was freed")
-    return digest_bytes((ctypes.c_char * dense.nbytes).from_address(address))
+    return digest_bytes(data)

@@ -14,7 +14,9 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from queue import SimpleQueue
 
 from keepstep.snapshot.download import SideDownload
 from keepstep.snapshot.draft import Draft
@@ -24,14 +26,40 @@ SLOWEST_WRITE = 1e9  # bytes per second
 HEAD_START_S = 0.001  # for ``run.step`` to return, before the thread competes for its core and the GIL
 
 
+class CopyThread(threading.Thread):
+    """Runs one flight after another. Starting a thread for each would stall training until that thread has had a core and the GIL.
+
+    Raises RuntimeError if the process has no room for it."""
+
+    def __init__(self) -> None:
+        super().__init__(name="keepstep-snapshot", daemon=True)
+        self._tasks: SimpleQueue[tuple[Callable[[], None], threading.Event] | None] = SimpleQueue()
+        self.start()
+
+    def submit(self, work: Callable[[], None], ended: threading.Event) -> None:
+        """Run ``work``, which must not raise. Set ``ended`` once this thread holds none of its tensors."""
+        self._tasks.put((work, ended))
+
+    def stop(self) -> None:
+        """End after the current flight. It does not wait."""
+        self._tasks.put(None)
+
+    def run(self) -> None:
+        while task := self._tasks.get():
+            work, ended = task
+            work()
+            del task, work
+            ended.set()
+
+
 class Flight:
-    """Create it on the training thread, under ``no_grad``. Raises RuntimeError if the device or the process has no room for it.
+    """Create it on the training thread, under ``no_grad``. Raises RuntimeError if the device has no room for it.
 
     The thread calls ``commit`` for a good copy. Otherwise it sets ``changed`` to the path of a tensor, or ``error``. ``stall_s`` is the
     time that training has lost on the host, and ``backlog_s`` the time that the host has waited for the device."""
 
-    def __init__(self, draft: Draft, steady: Steady, commit: Callable[[], None]) -> None:
-        self.draft, self._commit = draft, commit
+    def __init__(self, draft: Draft, steady: Steady, commit: Callable[[], None], thread: CopyThread) -> None:
+        self.draft, self._commit, self._thread = draft, commit, thread
         self._steady: Steady | None = steady
         self._arrays, draft.arrays = steady.with_clones(draft.arrays), []
         self.download = SideDownload(draft.devices) if draft.devices else None
@@ -40,14 +68,14 @@ class Flight:
         self.stall_s = self.backlog_s = 0.0
         self._released, self._closed, self._abandoned = threading.Event(), threading.Event(), threading.Event()
         self._arrived_at = 0.0
-        self._thread = threading.Thread(target=self._run, args=(steady, threading.get_native_id()), name="keepstep-snapshot", daemon=True)
-        self._thread.start()
+        self._ended = threading.Event()
+        thread.submit(partial(self._run, steady, threading.get_native_id()), self._ended)
 
     # -- for the threads that train
 
     @property
     def has_ended(self) -> bool:
-        return not self._thread.is_alive()
+        return self._ended.is_set()
 
     def reads(self, start: int, end: int) -> bool:
         """Whether it may still read memory between these addresses."""
@@ -63,21 +91,23 @@ class Flight:
         self.stall_s += time.perf_counter() - begun
 
     def join(self) -> None:
-        """Wait until the thread has ended."""
+        """Wait until the flight has ended."""
+        if self.has_ended:
+            return
         begun = time.perf_counter()
         self._released.wait()
         self._close()
         if self.download and not self._arrived_at and not self.has_ended:
             self.download.wait()
             self.backlog_s, begun = time.perf_counter() - begun, time.perf_counter()
-        self._thread.join()
+        self._ended.wait()
         self.stall_s += time.perf_counter() - begun
 
     def abandon(self, patience_s: float) -> None:
         """Let the thread finish, but give up on a device after ``patience_s``: it may be stuck in a collective."""
-        self._thread.join(patience_s if self.download else None)
+        self._ended.wait(patience_s if self.download else None)
         self._abandoned.set()
-        self._thread.join(None if self._arrived_at else patience_s)
+        self._ended.wait(None if self._arrived_at else patience_s)
 
     def _close(self) -> None:
         """Compare the versions for the last time. Whatever changes from now on comes after the copy.
@@ -92,11 +122,11 @@ class Flight:
 
     def _run(self, steady: Steady, trainer: int) -> None:
         time.sleep(HEAD_START_S)
-        delayed_s = _waited_for_a_core(trainer)
+        delayed_s, used_s = _waited_for_a_core(trainer), time.thread_time()
         try:
             with sys.modules["torch"].no_grad():
                 is_whole = self._copy(steady)
-            self.stall_s += min(_waited_for_a_core(trainer) - delayed_s, time.thread_time())
+            self.stall_s += min(_waited_for_a_core(trainer) - delayed_s, time.thread_time() - used_s)
             if is_whole and self.changed is None:
                 self._commit()
         except Exception as error:  # the training thread reports it
@@ -127,12 +157,12 @@ class Flight:
             draft.fill(arrays)
         else:
             draft.fill(arrays)
-            after = steady.probe.read(aliases)
+            after = steady.probe.read(aliases, unmoved=split.is_unmoved(aliases))
             self._released.set()
         self._closed.wait(split.largest / SLOWEST_WRITE)  # torch counts a change only when it is done
         self._close()
         targets = draft.targets()
-        copied = steady.probe.read([targets[i] for i in split.indices])
+        copied = steady.probe.read_copies([targets[i] for i in split.indices])
         self.changed = self.changed or steady.difference(after) or steady.difference(copied)
         return True
 

@@ -1,8 +1,10 @@
 """Chooses how often to take a snapshot, based on what it costs. PURE.
 
-"auto" is the smallest number of steps between snapshots that keeps their cost under 1 % of the training time. All ranks must take the same
-steps, because a step counts only if it is complete on all of them. So rank 0 decides, at fixed steps (see ``rank.agreement``). Ranks
-without a common store decide alone and use powers of two, so that their steps coincide.
+"auto" is the smallest number of steps between snapshots that keeps their cost under 1 % of the training time. If that skips steps
+anyway, it aims for 0.5 %, as long as snapshots stay at most 2 s apart.
+
+All ranks must take the same steps, because a step counts only if it is complete on all of them. So rank 0 decides, at fixed steps (see
+``rank.agreement``). Ranks without a common store decide alone and use powers of two, so that their steps coincide.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from collections import deque
 from statistics import median
 
 SHARE = 0.01  # of the training time that snapshots may take
+LOW_SHARE, SHORT_GAP_S = 0.005, 2.0  # a failure then repeats at most 1 s more, which 200 s of training have saved
 WINDOW = 64  # recent steps considered
 FEWEST_STALLS = 3  # to lengthen the interval; with fewer, one slow snapshot would decide
 FIRST_DECISION_STEP = 8
@@ -56,9 +59,12 @@ class SnapshotInterval:
         """Return the smallest interval that is cheap enough, or the current one without observations."""
         if not self.auto or not self._steps or not self._stalls:
             return self.every
-        every = smallest_interval(median(self._stalls), median(self._steps) * SHARE)
-        if every > 1 and self._sketches:  # then each snapshot needs two samples of its own
-            every = smallest_interval(median(self._stalls) + median(self._sketches), median(self._steps) * SHARE)
+        stall, step = median(self._stalls), median(self._steps)
+        every = smallest_interval(stall, step * SHARE)
+        if every > 1 and step > 0:
+            stall += median(self._sketches or [0.0])  # each snapshot now needs two samples of its own
+            relaxed = min(smallest_interval(stall, step * LOW_SHARE), int(SHORT_GAP_S / step))
+            every = max(smallest_interval(stall, step * SHARE), relaxed)
         if len(self._stalls) < FEWEST_STALLS:
             every = min(every, self.every)
         return every if self._agreed else 1 << (every - 1).bit_length()

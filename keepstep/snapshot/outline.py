@@ -6,7 +6,8 @@ only the structure of earlier trees, so replaced leaves are noticed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from operator import eq
 from typing import Any
 
 from keepstep.snapshot.tree import MAPPINGS, SHARDED, Packed, are_scalars
@@ -20,7 +21,7 @@ class Outline:
     def __init__(self, skeleton: Any, arrays: Sequence[Any]) -> None:
         self._read = _reader(skeleton)
         self._types = list(map(type, arrays))
-        self._forms = _forms(arrays)
+        self._forms = list(_forms(arrays))
 
     def read(self, tree: Any) -> tuple[list[Any], list[Any]] | None:
         """Return the (arrays, scalars) of ``tree``, or None if its structure differs."""
@@ -30,13 +31,13 @@ class Outline:
             self._read(tree, arrays, scalars)
             and list(map(type, arrays)) == self._types
             and are_scalars(scalars)
-            and _forms(arrays) == self._forms
+            and all(map(eq, _forms(arrays), self._forms))
         )
         return (arrays, scalars) if fits else None
 
 
-def _forms(arrays: Sequence[Any]) -> list[tuple[Any, Any, Any]]:
-    return [(array.dtype, array.shape, getattr(array, "layout", None)) for array in arrays]
+def _forms(arrays: Sequence[Any]) -> Iterator[tuple[Any, Any, Any]]:
+    return ((array.dtype, array.shape, getattr(array, "layout", None)) for array in arrays)
 
 
 def _reader(node: Any) -> _Read:

@@ -11,6 +11,9 @@ from functools import lru_cache
 from operator import mul
 from typing import Any
 
+from keepstep.snapshot.slots import SLOTS
+
+_Gathers = Sequence[Callable[[], Any] | None]
 SAMPLES = 8  # elements of each tensor
 _INTEGERS = {1: "uint8", 2: "int16", 4: "int32", 8: "int64"}  # by bytes; NaN equals itself in these, and their sums are exact
 
@@ -23,7 +26,11 @@ class Probe:
     def __init__(self, tensors: Sequence[Any], summed: Sequence[int]) -> None:
         self._sampled = _groups(tensors, (i for i, one in enumerate(tensors) if one.dim()))  # only an optimizer touches its counters
         self._summed = _groups(tensors, summed)
-        self._gathers = [_gather([tensors[i] for i in indices]) for indices in self._sampled]
+        self._gathers = self._plan_gathers(tensors)
+        self._of_copies: dict[tuple[int, ...], _Gathers] = {}  # by the addresses of the copies
+
+    def _plan_gathers(self, tensors: Sequence[Any]) -> _Gathers:
+        return [_gather([tensors[i] for i in indices]) for indices in self._sampled]
 
     def summing_all(self, tensors: Sequence[Any]) -> Probe:
         """Return a probe that also sums each of the same tensors."""
@@ -35,8 +42,20 @@ class Probe:
         """Return a reading: matrices of integers with one row per tensor. Call it under ``no_grad``.
 
         ``unmoved``: the tensors have the addresses and strides of the first ones. That is much faster."""
-        sampled = zip(self._sampled, self._gathers, strict=True)
-        samples = [gather() if unmoved and gather else _samples([tensors[i] for i in indices]) for indices, gather in sampled]
+        return self._read(tensors, self._gathers if unmoved else [None] * len(self._sampled))
+
+    def read_copies(self, copies: Sequence[Any]) -> list[Any]:
+        """Like ``read``, for the contiguous copies in a slot. An operation for each would take the GIL from training as many times."""
+        addresses = tuple(one.data_ptr() for one in copies)
+        if addresses not in self._of_copies:
+            if len(self._of_copies) == SLOTS:
+                self._of_copies.clear()
+            self._of_copies[addresses] = self._plan_gathers(copies)
+        return self._read(copies, self._of_copies[addresses])
+
+    def _read(self, tensors: Sequence[Any], gathers: _Gathers) -> list[Any]:
+        sampled = zip(self._sampled, gathers, strict=True)
+        samples = [gather() if gather else _samples([tensors[i] for i in indices]) for indices, gather in sampled]
         return samples + [_sums([tensors[i] for i in indices]) for indices in self._summed]
 
     def first_difference(self, before: Sequence[Any], after: Sequence[Any]) -> int | None:

@@ -6,6 +6,7 @@ import sys
 from bisect import bisect_left
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from operator import eq
 from typing import Any, NamedTuple
 
 from keepstep.snapshot.probe import Probe
@@ -36,7 +37,8 @@ class Split:
         self.others = sorted(set(range(len(specs))) - set(self.indices))
         tensors = [arrays[i] for i in self.indices]
         self.paths = [specs[i].path for i in self.indices]
-        self.addresses, self._strides = _positions(tensors)
+        self.addresses = [tensor.data_ptr() for tensor in tensors]
+        self._strides = [tensor.stride() for tensor in tensors]
         self.places = [places[address] for address in self.addresses]  # in ``owned``
         self._ascending = sorted(self.addresses)
         self._source = specs, owned.addresses, owned.aliased
@@ -49,15 +51,16 @@ class Split:
     def fits(self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: Owned) -> bool:
         if not self.is_most or (specs, owned.addresses, owned.aliased) != self._source:
             return False
-        return _positions([arrays[i] for i in self.indices]) == (self.addresses, self._strides)
+        return self.is_unmoved([arrays[i] for i in self.indices])
+
+    def is_unmoved(self, tensors: Sequence[Any]) -> bool:
+        """Whether ``tensors`` have the addresses and strides of the steady ones."""
+        kind = sys.modules["torch"].Tensor
+        return all(map(eq, map(kind.data_ptr, tensors), self.addresses)) and all(map(eq, map(kind.stride, tensors), self._strides))
 
     def overlaps(self, start: int, end: int) -> bool:
         """Whether a tensor begins between these addresses. fully_shard asks twice per parameter and step."""
         return bisect_left(self._ascending, start) < bisect_left(self._ascending, end)
-
-
-def _positions(tensors: Sequence[Any]) -> tuple[list[int], list[Any]]:
-    return [tensor.data_ptr() for tensor in tensors], [tensor.stride() for tensor in tensors]
 
 
 class Steady:
@@ -82,7 +85,10 @@ class Steady:
     def counted_change(self, aliases: Sequence[Any] | None = None) -> str | None:
         """Return the path of a tensor that torch knows to be changed, or that is in other memory now or in ``aliases``."""
         addresses = [tensor.data_ptr() for tensor in aliases or self.tensors]
-        found = zip(self.split.paths, self._versions, self._count(), self.split.addresses, addresses, strict=True)
+        counts = self._count()
+        if (counts, addresses) == (self._versions, self.split.addresses):
+            return None
+        found = zip(self.split.paths, self._versions, counts, self.split.addresses, addresses, strict=True)
         return next((path for path, version, count, before, now in found if version != count or before != now), None)
 
     def difference(self, reading: Sequence[Any]) -> str | None:

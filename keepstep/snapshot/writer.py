@@ -221,9 +221,10 @@ class SnapshotWriter:
         """Give a large state a third slot from shortly before a checkpoint until that is written. Call it between snapshots."""
         if self._devices is None or self._plan is None or self.limit < 2 or self._third.is_busy:
             return
-        spare, made = self._spare(), sum(slot.exists for slot in self._slots)
+        self._newest()
+        made = sum(slot.exists for slot in self._slots)
         if not (pin_is_near or self._pinned()):
-            if made == SLOTS and spare:
+            if made == SLOTS and (spare := self._spare()):
                 self._third.free(spare[0])
         elif made == SLOTS - 1:
             with contextlib.suppress(OSError):

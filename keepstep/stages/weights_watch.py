@@ -6,6 +6,8 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
+from keepstep.snapshot.copying import host_bytes
+
 SAMPLED = 3  # parameters at each end of a model; this runs at every step
 COPIED_VALUES = 16
 
@@ -31,9 +33,15 @@ class WeightsWatch:
         """Return the first values of at most one plain weight that trains. It does not wait for the device."""
         for tensor in reversed(self._tensors):
             if type(tensor) is sys.modules["torch"].nn.Parameter and tensor.requires_grad and tensor.is_contiguous():
-                return [tensor.detach().view(-1)[:COPIED_VALUES].clone()] if tensor.untyped_storage().nbytes() else []
+                return [_copy_start(tensor)] if tensor.untyped_storage().nbytes() else []
         return []
 
     def _sample(self) -> list[Any]:
         ends = [one for module in self._modules for found in [list(module.parameters())] for one in found[:SAMPLED] + found[-SAMPLED:]]
         return [one for one in ends if not sys.modules["torch"].nn.parameter.is_lazy(one) and not one.is_inference()]
+
+
+def _copy_start(tensor: Any) -> Any:
+    if data := host_bytes(tensor):
+        return data[: COPIED_VALUES * tensor.itemsize]
+    return tensor.detach().view(-1)[:COPIED_VALUES].clone()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Collection, Iterator
+from functools import cached_property
 from itertools import accumulate, islice
 from typing import Any
 
@@ -22,22 +23,35 @@ class Saved:
 
     def __init__(self, trees: Collection[Any]) -> None:
         self._numbers: set[tuple[str, Any]] = set()
-        self._by_size: dict[int, list[Any]] = defaultdict(list)
+        self._arrays: dict[int, Any] = {}  # by id
         self._containers: list[Any] = []
         self._samples: dict[int, Any] = {}
-        spans = []
         for key, node in (found for tree in trees for found in _nodes("", tree)):
             if arrays.is_number(node):
                 self._numbers |= {(key, node), ("", node)}
             elif isinstance(node, dict | list | tuple):
                 self._containers.append(node)
             elif arrays.is_array(node):
-                self._by_size[arrays.size(node)].append(node)
-                spans.append(arrays.span(node))
-        self._spans = sorted(span for span in spans if span and span[1] < span[2])
-        self._reach = list(accumulate(((device, end) for device, _, end in self._spans), max))
+                self._arrays[id(node)] = node
+
+    @cached_property
+    def _by_size(self) -> dict[int, list[Any]]:
+        found = defaultdict(list)
+        for array in self._arrays.values():
+            found[arrays.size(array)].append(array)
+        return found
+
+    @cached_property
+    def _spans(self) -> list[tuple[str, int, int]]:
+        return sorted(span for span in map(arrays.span, self._arrays.values()) if span and span[1] < span[2])
+
+    @cached_property
+    def _reach(self) -> list[tuple[str, int]]:
+        return list(accumulate(((device, end) for device, _, end in self._spans), max))
 
     def shares_memory(self, array: Any) -> bool:
+        if is_torch(array) and id(arrays.local(array)) in self._arrays:
+            return True
         if (span := arrays.span(array)) is None:
             return False
         device, start, end = span

@@ -7,6 +7,7 @@ from functools import cache, cached_property, lru_cache
 from typing import Any
 
 from keepstep.frameworks.arrays import is_a, is_jax, is_number, local
+from keepstep.snapshot.copying import host_bytes
 from keepstep.verification.selection import Leaves
 from keepstep.verification.sketch import Reading, Sample, pack_sample
 
@@ -25,7 +26,10 @@ class LateSample:
             if is_number(leaf):
                 self._sample[path] = Reading(kind, float(leaf))
             elif is_a(leaf, "torch.Tensor"):
-                if (taken := _take_torch(leaf)) is not None:
+                taken = _take_torch(leaf)
+                if is_a(taken, "numpy.ndarray"):
+                    self._sample[path] = Reading(kind, taken, _find_epsilon(taken.dtype))
+                elif taken is not None:
                     tensors.setdefault((taken.device, taken.dtype), {})[path] = taken
                     self._sample[path] = Reading(kind, None, _find_epsilon(taken.dtype))
             elif (values := _take_other(leaf)) is not None:
@@ -87,6 +91,9 @@ def _find_epsilon(dtype: Any) -> float:
 
 
 def _take_torch(tensor: Any) -> Any:
+    """Return a tensor, a NumPy array if that is faster, or None."""
+    import numpy as np
+
     torch = sys.modules["torch"]
     plain = torch.Tensor, torch.nn.Parameter
     if type(tensor) not in plain or hasattr(tensor, "ds_tensor"):
@@ -97,6 +104,8 @@ def _take_torch(tensor: Any) -> Any:
     try:
         if not tensor.data_ptr() or (tensor.storage_offset() and not tensor.untyped_storage().size()):  # FSDP frees what it has gathered
             return None
+        if tensor.dtype is torch.float32 and (data := host_bytes(tensor)):
+            return np.frombuffer(data, np.float32).take(_find_places(tensor.numel()))
         return tensor.detach().take(places)
     except RuntimeError:  # sparse, or of a type that has no such kernel
         return None

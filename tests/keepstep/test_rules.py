@@ -89,11 +89,16 @@ def cadence(step: float, stall: float, agreed: bool = True) -> SnapshotInterval:
 
 @pytest.mark.parametrize(
     ("step", "stall", "decided", "by_itself"),
-    [(1.0, 0.009, 1, 1), (1.0, 0.011, 2, 2), (1.0, 0.030, 3, 4), (1.0, 0.045, 5, 8), (0.04, 0.0005, 2, 2), (0.02, 0.3, 1500, 2048)],
+    [(1.0, 0.009, 1, 1), (1.0, 0.011, 2, 2), (1.0, 0.030, 3, 4), (1.0, 0.045, 5, 8), (0.04, 0.0005, 3, 4), (0.02, 0.3, 1500, 2048)],
 )
 def test_cadence_decides(step: float, stall: float, decided: int, by_itself: int) -> None:
     assert cadence(step, stall).decide() == decided
     assert cadence(step, stall, agreed=False).decide() == by_itself
+
+
+@pytest.mark.parametrize(("stall", "every"), [(0.0024, 1), (0.0026, 3), (0.007, 6), (0.014, 8), (0.024, 10)])
+def test_an_interval_that_skips_steps_halves_its_cost_within_two_seconds(stall: float, every: int) -> None:
+    assert cadence(0.25, stall).decide() == every
 
 
 def test_cadence_keeps_a_given_interval_and_what_it_cannot_judge() -> None:

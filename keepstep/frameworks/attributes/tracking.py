@@ -103,10 +103,7 @@ class Attributes:
     def keep_changes(self, earlier: Attributes, changes: Mapping[str, Any]) -> None:
         """Also save ``changes``, a result of ``earlier.state_dict()``. Use it for work before training that a restart leaves out."""
         for name in changes.keys() & self._owners.keys():
-            watches, before = self._owners[name].watches, earlier._owners[name].watches
-            for key in changes[name]:
-                watches.pop(key, None)
-                watches |= {key: before[key]} if key in before else {}
+            self._owners[name].rewind(earlier._owners[name], changes[name])
 
     # -- saving
 
@@ -115,6 +112,8 @@ class Attributes:
         self._warn_about_withheld_flags()
         saver, state = Saver(self._known, self._allowlist), {}
         for name, owner in self._owners.items():
+            if name not in self._asked and owner.is_untouched():
+                continue
             unsaved: dict[str, Any] = {}
             changes = self._changes(owner, name, saver, unsaved)
             if name in self._with_state:

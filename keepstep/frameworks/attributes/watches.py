@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import sys
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from operator import is_
 from typing import Any
@@ -188,10 +188,30 @@ class Fields(Watch):
         self.locked: Collection[str] = ()  # fields that keep the script's value
         watcher.allowlist.add_type(type(value))
         self.watches = {key: watcher.watch(item, depth + 1) for key, item in self.fields().items()}
+        is_layer = is_module(value) and not (weights or isinstance(value, CONTAINERS)) and not value._non_persistent_buffers_set
+        is_constant = is_layer and all(type(watch) is Watch for watch in self.watches.values())
+        self._constant_names = list(vars(value)) if is_constant else None
 
     def fields(self) -> dict[Any, Any]:
         found = fields_of(self.value, self._weights)
         return {key: item for key, item in found.items() if key not in self._skipped} if self._skipped else found
+
+    def is_untouched(self) -> bool:
+        """Whether it is a torch module that holds only its first constants. That is far faster than ``fields``, and true of most layers."""
+        if self._constant_names is None:
+            return False
+        now = vars(self.value)
+        if list(now) != self._constant_names or now["_non_persistent_buffers_set"]:
+            return False
+        return all(now[key] is watch.value and not watch.dirty for key, watch in self.watches.items())
+
+    def rewind(self, earlier: Fields, keys: Iterable[Any]) -> None:
+        """Compare these fields with their values in ``earlier`` from now on."""
+        self._constant_names = None
+        for key in keys:
+            self.watches.pop(key, None)
+            if key in earlier.watches:
+                self.watches[key] = earlier.watches[key]
 
     def may_restore(self, key: Any) -> bool:
         """Whether saved state may change this field."""

@@ -24,7 +24,7 @@ from keepstep.snapshot.shards import SCATTERED, SHARDED, Box, is_sharded, is_sub
 from keepstep.snapshot.tree import Packed, StateError
 
 BLOCKS = "quantized blocks"  # as a placement: a tensor inside a subclass that is not a box of the whole, such as its scales
-_LAYOUT = attrgetter("device_mesh", "placements", "shape")  # of a DTensor
+_LAYOUT = attrgetter("_spec.mesh", "_spec.placements", "shape")  # of a DTensor, without the calls of its properties
 
 
 def refuse_unsharded(name: str, part: Any) -> None:
