@@ -1,4 +1,4 @@
-"""Times the decisions of one pass of the control loop in a full cluster with a long queue, without database and Ray.
+"""Times one pass of the control loop in a full cluster with a long queue: its decisions, and all of it with a database. No Ray.
 
     python benchmarks/busy_queue.py --nodes 1000 --jobs 10000
 
@@ -13,32 +13,48 @@ import json
 import random
 import statistics
 import sys
+import tempfile
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
-from typing import TypeVar
+from types import SimpleNamespace
+from typing import Any, TypeVar
 from unittest import mock
+
+from sqlalchemy import Engine, event, insert
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from api.server.serve import YOUNG_OBJECTS
+from orchestrator.adapters.db.engine import open_engine, writing
+from orchestrator.adapters.db.leases import SqlLeases
+from orchestrator.adapters.db.rows import row
+from orchestrator.adapters.db.schema import upgrade
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.db.tables import ATTEMPTS, JOBS, MEMBERS
+from orchestrator.adapters.db.tables import PROJECTS as PROJECT_TABLE
+from orchestrator.bootstrap import assemble
 from orchestrator.core.claims import Turn
 from orchestrator.core.group_spec import roots
-from orchestrator.core.model import Attempt, GroupView, Job, Node, NodeState, Presence, World
+from orchestrator.core.model import Attempt, Chain, GroupView, Job, Node, NodeState, Presence, World
 from orchestrator.core.plan import plan
 from orchestrator.core.projects import ANY_TYPE, DEFAULT_PROJECT, Project
+from orchestrator.core.resting import RestingJobs
 from orchestrator.core.scheduling import queue
 from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.scheduling.scheduler import schedule
+from orchestrator.core.sets.state import Member, SetState, Status
 from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.states import AttemptState, Desired, JobState
 from workers.contract.messages import GroupPhase, GroupReport, NodePlace, NodeReport
 
 T = TypeVar("T")
 NOW = 2e9
 PROJECTS = "abcdefghij"
+KINDS = ("queued", "suspended", "awaiting", "at_rung")
 
 
 @cache
@@ -82,16 +98,104 @@ def timed(function: Callable[..., T], seconds: list[float]) -> Callable[..., T]:
 def measure(nodes: int, waiting: int, passes: int, quotas: bool = True) -> dict[str, float]:
     """Return CPU seconds. Each pass sees what the earlier ones have decided, but no victim leaves."""
     world, in_scheduler, in_all = full_cluster(nodes, waiting, quotas), list[float](), list[float]()
+    resting = RestingJobs()
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS)  # as the server does
     for number in range(passes):
         with mock.patch.object(queue, "schedule", timed(schedule, in_scheduler)):
-            decided = timed(plan, in_all)(world, NOW + number, roots("/storage"))
+            decided = timed(partial(plan, resting=resting), in_all)(world, NOW + number, roots("/storage"))
         assert not decided.broken, decided.broken
-        world = replace(world, jobs=tuple(step.job for step in decided.steps))
+        saved = {step.job.id: step.job for step in decided.steps}
+        world = replace(world, jobs=tuple(saved.get(job.id, job) for job in world.jobs))
     claims = sum(job.turn.claim is not None for job in world.jobs)
     medians = {"scheduler_s": statistics.median(in_scheduler), "all_rules_s": statistics.median(in_all)}
     return medians | {"longest_scheduler_s": max(in_scheduler), "longest_all_rules_s": max(in_all), "claims": claims}
+
+
+class StillCluster:
+    """Implements the ports Groups and Nodes for a world in which nothing moves."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+
+    def observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
+        return {key: self._world.groups[key] for key in keys}
+
+    def existing(self) -> set[tuple[str, int]]:
+        return set(self._world.groups)
+
+    def nodes(self) -> tuple[Node, ...] | None:
+        return self._world.nodes
+
+    def grant(self, *request: object) -> None:
+        """No victim leaves."""
+
+    def ask_for(self, demand: object) -> None:
+        """It has no autoscaler."""
+
+
+def set_aside(world: World, kind: str) -> World:
+    """Return the world with its waiting jobs changed to one of ``KINDS``."""
+    running = [job for job in world.jobs if job.attempt]
+    waiting = [job for job in world.jobs if not job.attempt]
+    fields = spec(1, 1, 50).model_dump(mode="json", exclude_unset=True)
+    if kind == "suspended":
+        waiting = [replace(job, state=JobState.SUSPENDED, reason="Suspended", desired=Desired.SUSPEND) for job in waiting]
+    elif kind == "awaiting":
+        after = JobSpec.model_validate(fields | {"after": [{"job": running[0].id}]})
+        waiting = [replace(job, spec=after, reason="WaitingForJob", chain=Chain((running[0].id,))) for job in waiting]
+    elif kind == "at_rung":  # the last member still runs
+        halving = {"parameters": {"X": {"range": [0, len(waiting)]}}, "metric": {"name": "loss"}, "halving": {"min_steps": 100}}
+        given = JobSpec.model_validate(fields | {"success": {"steps": 900}, "sweep": halving})
+        state = SetState(len(waiting) + 1, len(waiting) + 1)
+        sweep = Job("job-sweep", "sweep", given, JobState.RUNNING, "Training", "", NOW - 1e5, set_state=state)
+        running[0] = replace(running[0], member_of=sweep.id, stop_at=100)
+        waiting = [sweep, *(replace(job, state=JobState.SUSPENDED, member_of=sweep.id, step=100, stop_at=100) for job in waiting)]
+    return replace(world, jobs=(*running, *waiting))
+
+
+def save_world(engine: Engine, world: World) -> None:
+    upgrade(engine)
+    members = [
+        row(MEMBERS, Member(number, job.name, job.id, Status.ACTIVE if job.attempt else Status.SETTLED)) | {"set_id": job.member_of}
+        for number, job in enumerate(job for job in world.jobs if job.member_of)
+    ]
+    records = {JOBS: world.jobs, ATTEMPTS: world.attempts.values(), PROJECT_TABLE: world.rules.projects.values()}
+    tables = {table: [row(table, record) for record in found] for table, found in records.items()} | {MEMBERS: members}
+    for table, rows in tables.items():
+        for first in range(0, len(rows), 1000):
+            with writing(engine) as connection:
+                connection.execute(insert(table), rows[first : first + 1000])
+
+
+def measure_with_database(nodes: int, waiting: int, passes: int, url: str | None = None, kind: str = "queued") -> dict[str, float]:
+    """Return the median CPU seconds of the server's whole pass: observe, nodes, costs, plan and save. PostgreSQL's own time is left out.
+
+    ``url``: of an empty database; None: SQLite. ``kind``: what the ``waiting`` jobs do, one of ``KINDS``."""
+    world = set_aside(full_cluster(nodes, waiting), kind)
+    in_pass, in_sets, statements = list[float](), list[float](), list[int]()
+    with tempfile.TemporaryDirectory() as folder:
+        engine = open_engine(url or f"sqlite:///{folder}/keepstep.db")
+        save_world(engine, world)
+        cluster: Any = StillCluster(world)
+        clock: Any = SimpleNamespace(now=lambda: NOW + len(in_pass))
+        leases, wake = SqlLeases(engine), threading.Event()
+        control = assemble(SqlStore(engine), cluster, cluster, clock, folder, wake, leases, "still", lambda make: (), sole=True)
+        executed: list[str] = []
+        event.listen(engine, "before_cursor_execute", lambda connection, cursor, statement, *rest: executed.append(statement))
+        gc.freeze()
+        gc.set_threshold(YOUNG_OBJECTS)
+        for _ in range(passes):
+            control.leadership.beat()
+            executed.clear()
+            timed(control.reconciler.once, in_pass)()
+            statements.append(sum(not statement.startswith("BEGIN") for statement in executed))
+            timed(control.set_loop.once, in_sets)()
+        control.reconciler.stop()
+        engine.dispose()
+    assert (control.reconciler.work.passes, control.reconciler.errors, control.set_loop.errors) == (passes, 0, 0)
+    figures = {"with_database_s": in_pass, "set_loop_s": in_sets, "statements": statements}
+    return {name: statistics.median(values) for name, values in figures.items()} | {"first_with_database_s": in_pass[0]}
 
 
 if __name__ == "__main__":
@@ -100,5 +204,10 @@ if __name__ == "__main__":
     parser.add_argument("--jobs", type=int, default=10_000, help="waiting ones")
     parser.add_argument("--passes", type=int, default=15)
     parser.add_argument("--no-quotas", action="store_true", help="one project, in which no waiting job is ahead of a running one")
+    parser.add_argument("--database-url", help="of an empty database; default: SQLite")
+    parser.add_argument("--kind", choices=KINDS, default="queued", help="what the waiting jobs in the database do")
     args = parser.parse_args()
-    print(json.dumps(measure(args.nodes, args.jobs, args.passes, not args.no_quotas)))
+    figures = measure(args.nodes, args.jobs, args.passes, not args.no_quotas)
+    if not args.no_quotas:
+        figures |= measure_with_database(args.nodes, args.jobs, args.passes, args.database_url, args.kind)
+    print(json.dumps(figures))

@@ -118,4 +118,7 @@ class JobDecision:
 
 def _with(job: Job, **facts: Any) -> Job:
     """Like ``replace``, but cheap if nothing changes, as for most jobs in most passes."""
-    return job if all(getattr(job, name) == value for name, value in facts.items()) else replace(job, **facts)
+    for name, value in facts.items():
+        if getattr(job, name) != value:
+            return replace(job, **facts)
+    return job

@@ -53,10 +53,11 @@ def estimated_start(job: Job, now: float) -> float | None:
     return max(at, now) if at is not None and at > now - DRIFT_S and job.reason == Reason.WAITING_FOR_ROOM else None
 
 
-def estimated_starts(queue: Sequence[Job], running: Iterable[tuple[Job, Attempt]], pool: Pool, now: float) -> dict[str, float]:
+def estimated_starts(queue: Iterable[Job], running: Iterable[tuple[Job, Attempt]], pool: Pool, now: float) -> dict[str, float]:
     """Return by id when the jobs of ``queue`` will start. ``running``: the jobs that will keep their nodes. ``pool``: an outlook."""
-    vacancies, starts = _vacancies(running, now) if queue else [], dict[str, float]()
-    for on_gpus in (True, False) if vacancies else ():  # the two kinds rarely wait for each other
+    vacancies, starts = _vacancies(running, now), dict[str, float]()
+    queue = list(queue) if vacancies else []
+    for on_gpus in (True, False) if queue else ():  # the two kinds rarely wait for each other
         first = list(islice((job for job in queue if bool(job.spec.resources.gpus_per_node) is on_gpus), QUEUE_DEPTH))
         for nodes, rivals in _rivals(first, pool):
             ids = {job.id for job in rivals}

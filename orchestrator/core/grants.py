@@ -7,7 +7,7 @@ Invariants
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
 
@@ -34,24 +34,28 @@ def grant_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, no
     if world.nodes is None:
         return {}
     nodes, evictions, granted = {node.id: node for node in world.nodes}, _due(decided, now), dict[str, JobStep]()
+    closing = {node.id for node in world.nodes if node.wish is not Wish.SCHEDULABLE or node.deadline is not None}.union(world.sick)
     for job_id, before in steps.items():
         if (report := node_report(before.job, before.attempt, world)) is None:
             continue
         step = _with_claim(_with_nodes(before, decided, now), decided, now)
         assert step.attempt is not None
+        granted[job_id] = step
+        held = hold(step.job, world.sets, world.rules.projects, now)
+        if not held and job_id not in evictions and _is_undisturbed(step.job, step.attempt, report, closing):
+            continue
         grant = _grant(step.attempt, report, nodes, world.sick)
         copy_holder = site.holder if (site := step.job.copy_site) else None
         grant = replace(grant, unwanted=find_unwanted(step.job, step.attempt, now), copy_holder=copy_holder)
         if job_id in evictions:
             grant = _evicted(grant, step.attempt, *evictions[job_id], now)
-        if (held := hold(step.job, world.sets, world.rules.projects, now)) and can_vacate(before.job, world):
+        if held and can_vacate(before.job, world):
             # Without a request in between, a job that could not save would never try again.
             grant = replace(grant, vacate=None if now < asks_again_at(step.job.turn) else Vacate(held.why, whole=True, urgent=True))
         if can_vacate(before.job, world) and (late := _before_deadline(step.job, step.attempt, report, nodes, now)) is not None:
             grant = replace(grant, vacate=late)
         if grant != _echoed_grant(report):
-            step = replace(step, actions=(*step.actions, GrantNodes(group_spec(step.job, step.attempt, roots), grant)))
-        granted[job_id] = step
+            granted[job_id] = replace(step, actions=(*step.actions, GrantNodes(group_spec(step.job, step.attempt, roots), grant)))
     return granted
 
 
@@ -89,6 +93,15 @@ def _due(decided: Decided, now: float) -> dict[str, tuple[Eviction, Job]]:
     """Return by victim the evictions of saved claims that are due, each with the job that claims."""
     claims = ((decided.jobs[job_id], claim) for job_id, claim in decided.claims.items() if claim.binds and claim.due_at <= now)
     return {eviction.job_id: (eviction, job) for job, claim in claims if claim == job.turn.claim for eviction in claim.evictions}
+
+
+def _is_undisturbed(job: Job, attempt: Attempt, report: NodeReport, closing: Collection[str]) -> bool:
+    """Return whether neither the job's nodes nor an earlier request call for a grant, as for most jobs in most passes."""
+    if report.draining or report.sick or report.vacate or report.unwanted is not None or job.turn.node_history.move:
+        return False
+    if report.copy_holder != (site.holder if (site := job.copy_site) else None):
+        return False
+    return all(place.index < report.next_index and place.node_id not in closing for place in attempt.nodes)
 
 
 def _grant(attempt: Attempt, report: NodeReport, nodes: Mapping[str, Node], sick: Mapping[str, str]) -> Grant:

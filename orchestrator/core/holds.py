@@ -39,12 +39,20 @@ def hold(job: Job, sets: Mapping[str, Job], projects: Mapping[str, Project], now
     return None
 
 
+def list_hold_causes(sets: Mapping[str, Job], projects: Mapping[str, Project], now: float) -> list[object]:
+    """Return all that ``hold`` reads besides the job. While this stays equal, so does the hold of each job."""
+    suspended = [one.id for one in sets.values() if one.desired is Desired.SUSPEND or one.suspended_by]
+    limits = [(one.id, one.cost_limit) for one in sets.values() if one.cost_limit]
+    limits += [(name, one.cost_limit.in_month(now)) for name, one in projects.items() if one.cost_limit]
+    return [*suspended, *((owner, limit) for owner, limit in limits if limit.reached)]
+
+
 def at_rung(job: Job) -> Hold:
     return Hold(Reason.AT_RUNG, f"it has reached step {job.stop_at}", f"sweep {job.member_of} resumes it if it is among the best")
 
 
 def rests(job: Job) -> bool:
-    """Return whether a member of a sweep has stopped at its rung. ``_RESTS`` in the store has the same rule."""
+    """Return whether a member of a sweep has stopped at its rung. ``_RESTS`` in ``open_jobs`` has the same rule."""
     return job.stop_at is not None and job.state is JobState.SUSPENDED and (job.step or 0) >= job.stop_at
 
 

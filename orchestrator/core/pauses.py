@@ -21,6 +21,8 @@ BETWEEN_REPORTS_S = 3600.0
 def watch_pause(step: JobStep, now: float) -> JobStep:
     """Return the step with the job's pause brought up to date, and with an event if that pause has just become long."""
     job = step.job
+    if job.pause.since is None and not step.events and not _is_in_trouble(job):
+        return step
     pause, events = _followed(step, now), step.events
     if pause.since is not None and _is_due(job, pause.since, pause.reported_at, now):
         text = f"KeepStep has seen no progress for {(now - pause.since) / 60:.0f} min. The job is {job.state} with the reason {job.reason}"

@@ -5,8 +5,9 @@ Invariants: each job gets at most one step; an error in one job does not affect 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
+from operator import attrgetter
 
 from orchestrator.core import chains, lifecycle, without_group
 from orchestrator.core.actions import JobStep, Plan, RemoveGroup
@@ -19,40 +20,39 @@ from orchestrator.core.kept_snapshots import spare_snapshots, tend_snapshots
 from orchestrator.core.ledger.booking import book
 from orchestrator.core.model import Job, World
 from orchestrator.core.pauses import watch_pause
+from orchestrator.core.resting import RestingJobs
 from orchestrator.core.scheduling.answers import Placement
 from orchestrator.core.scheduling.queue import Decided, decide_queue
 from orchestrator.core.scheduling.turns import has_overstayed
 from orchestrator.core.states import AttemptState, Desired, JobState
+from orchestrator.core.without_group import waits
 
 
-def plan(world: World, now: float, roots: Roots, *, book_all: bool = False) -> Plan:
+def plan(world: World, now: float, roots: Roots, *, book_all: bool = False, resting: RestingJobs | None = None) -> Plan:
     """Return what to save and do, given the ``world`` as observed at ``now`` (Unix seconds).
 
-    ``book_all``: also book the time of jobs without news, because their cluster is about to stop."""
-    steps: dict[str, JobStep] = {}
-    broken: dict[str, str] = {}
+    ``book_all``: also book the time of jobs without news, because their cluster is about to stop. ``resting``: what earlier plans
+    have left; this one updates it. Resting jobs get a step only if the scheduler has news for them."""
+    resting = resting or RestingJobs()
+    awake = resting.wake(world, now)
     orphaned = {job_id for job_id, _ in world.orphaned_groups}
-    victims = _find_victims(world, now)
-    for job in world.jobs:
-        key = (job.id, job.attempt)
-        if job.id in orphaned and key not in world.groups:  # wait until its stray group is removed
-            problem = next((text for (job_id, _), text in world.removal_problems.items() if job_id == job.id), None)
-            if problem is not None and job.state is JobState.PENDING:
-                steps[job.id] = without_group.held_up(job, world.attempts.get(job.id), problem, now)
-            continue
-        try:
-            must_leave = key in victims and has_overstayed(job, now)
-            steps[job.id] = tend_snapshots(_decide(job, world, now, roots, must_leave), world.nodes, now)
-        except Exception as error:
-            broken[job.id] = f"KeepStep cannot decide what to do with this job and leaves it alone: {type(error).__name__}: {error}"
+    steps, broken = _decide_each(awake, world, orphaned, resting, now, roots)
     waiting = [step.job for step in steps.values() if waits(step.job) and not step.changed]
-    decided = decide_queue(_after(world, steps, broken), waiting, now)
+    decided = decide_queue(_after(world, awake, steps, broken), waiting, now, resting)
+    if woken := [resting.jobs[job_id] for job_id in decided.answers if job_id in resting.jobs]:
+        awake = tuple(sorted((*awake, *woken), key=attrgetter("created_at", "id")))
+        steps |= {job.id: JobStep(job, world.attempts.get(job.id), changed=False) for job in woken}
     steps |= assign_holders(steps, world, decided.schedule.placed if decided.schedule else {}, now)
     steps |= _share_nodes(steps, world, decided, now, roots)
-    broken |= _add_bookings(steps, world, now, book_all)
-    owners = {job.id: job for job in world.jobs if job.id in orphaned}
+    stepped = [job for job in awake if job.id in steps]
+    broken |= _add_bookings(stepped, steps, world, now, book_all)
+    steps = {job.id: watch_pause(steps[job.id], now) for job in stepped}
+    for job in stepped:
+        if job.id not in resting.steady and job.id not in orphaned and job.id not in broken:
+            resting.add(job, steps[job.id], world, now)
+    owners = {job.id: job for job in awake if job.id in orphaned}
     return Plan(
-        steps=tuple(watch_pause(step, now) for step in steps.values()),
+        steps=tuple(steps.values()),
         look_again_at=min((step.job.look_again_at for step in steps.values() if step.job.look_again_at is not None), default=None),
         sweep=tuple(spare_snapshots(RemoveGroup(*key), owners.get(key[0])) for key in sorted(world.orphaned_groups)),
         broken=broken,
@@ -60,10 +60,34 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False) -> P
     )
 
 
-def _add_bookings(steps: dict[str, JobStep], world: World, now: float, at_once: bool) -> dict[str, str]:
+def _decide_each(
+    jobs: Collection[Job], world: World, orphaned: Collection[str], resting: RestingJobs, now: float, roots: Roots
+) -> tuple[dict[str, JobStep], dict[str, str]]:
+    """Return the steps before scheduling, and the errors, by job id."""
+    steps: dict[str, JobStep] = {}
+    broken: dict[str, str] = {}
+    victims = _find_victims(jobs, now)
+    for job in jobs:
+        key = (job.id, job.attempt)
+        if job.id in orphaned and key not in world.groups:  # wait until its stray group is removed
+            problem = next((text for (job_id, _), text in world.removal_problems.items() if job_id == job.id), None)
+            if problem is not None and job.state is JobState.PENDING:
+                steps[job.id] = without_group.held_up(job, world.attempts.get(job.id), problem, now)
+        elif job.id in resting.steady:
+            steps[job.id] = resting.steady[job.id].step
+        else:
+            try:
+                must_leave = key in victims and has_overstayed(job, now)
+                steps[job.id] = tend_snapshots(_decide(job, world, now, roots, must_leave), world.nodes, now)
+            except Exception as error:
+                broken[job.id] = f"KeepStep cannot decide what to do with this job and leaves it alone: {type(error).__name__}: {error}"
+    return steps, broken
+
+
+def _add_bookings(jobs: Iterable[Job], steps: dict[str, JobStep], world: World, now: float, at_once: bool) -> dict[str, str]:
     """Add the bookings to ``steps``, and return errors by job id. A step whose booking fails stays valid."""
     nodes, errors = {node.id: node for node in world.nodes or ()}, {}
-    for job in (job for job in world.jobs if job.id in steps):
+    for job in jobs:
         try:
             view = world.groups.get((job.id, job.attempt))
             steps[job.id] = book(steps[job.id], job, world.attempts.get(job.id), view, nodes, now, at_once, world.idle_gpus.get(job.id, {}))
@@ -83,17 +107,17 @@ def _decide(job: Job, world: World, now: float, roots: Roots, must_leave: bool) 
     return lifecycle.decide_job(job, attempt, view, key in world.removed, now, roots, problem, held, must_leave, world.without_storage)
 
 
-def _find_victims(world: World, now: float) -> set[tuple[str, int]]:
+def _find_victims(jobs: Iterable[Job], now: float) -> set[tuple[str, int]]:
     """Return the attempts that saved claims want to end by now."""
-    claims = (claim for job in world.jobs if (claim := job.turn.claim) and claim.binds and claim.due_at <= now)
+    claims = (claim for job in jobs if (claim := job.turn.claim) and claim.binds and claim.due_at <= now)
     return {(one.job_id, one.attempt) for claim in claims for one in claim.evictions if one.remedy is Remedy.SUSPEND}
 
 
-def _after(world: World, steps: Mapping[str, JobStep], broken: Collection[str]) -> World:
-    """Return the world with the news of these steps. An attempt that has just ended keeps its room until the next pass."""
+def _after(world: World, awake: Iterable[Job], steps: Mapping[str, JobStep], broken: Collection[str]) -> World:
+    """Return the world of the ``awake`` jobs after these steps. An attempt that has just ended keeps its room until the next pass."""
     changed = ((step.job, step.attempt) for step in steps.values() if step.changed)
     live = {job.id: (job, attempt) for job, attempt in changed if attempt and attempt.state is not AttemptState.ENDED}
-    jobs = tuple(live[job.id][0] if job.id in live else job for job in world.jobs if job.id not in broken)
+    jobs = tuple(live[job.id][0] if job.id in live else job for job in awake if job.id not in broken)
     return replace(world, jobs=jobs, attempts=world.attempts | {job_id: attempt for job_id, (_, attempt) in live.items()})
 
 
@@ -107,8 +131,3 @@ def _share_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, n
         else:
             changed[job_id] = with_claim_event(without_group.wait(job, attempt, answer, now), job, decided, now)
     return changed
-
-
-def waits(job: Job) -> bool:
-    """Return whether the job waits for nodes."""
-    return job.state is JobState.PENDING and job.desired is Desired.RUN and not job.chain.awaits and job.turn.retry_at is None

@@ -24,10 +24,6 @@ def without(have: Room, used: Room) -> Room:
     return {name: amount - used.get(name, 0.0) for name, amount in have.items()}
 
 
-def least(one: Room, other: Room) -> Room:
-    return {name: max(0.0, min(amount, other.get(name, 0.0))) for name, amount in one.items()}
-
-
 def holds(have: Room, need: Room) -> bool:
     return all(have.get(name, 0.0) + ROUNDING >= amount for name, amount in need.items())
 

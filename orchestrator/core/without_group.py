@@ -81,14 +81,19 @@ def place(job: Job, attempt: Attempt | None, placement: Placement, now: float, r
 def wait(job: Job, attempt: Attempt | None, waiting: Waiting, now: float) -> JobStep:
     """Keep the job in the queue and record why it waits."""
     limit = run_limit(job)
-    if waiting == (job.reason, job.message, job.estimated_start_at, job.turn.claim) and limit == job.look_again_at:
-        return JobStep(job, attempt, changed=False)  # most of a long queue, in most passes
+    if waiting == saved_answer(job) and limit == job.look_again_at:
+        return JobStep(job, attempt, changed=False)
     d = JobDecision(job, attempt, now)
     d.job_is(JobState.PENDING, waiting.reason, waiting.message, estimated_start_at=waiting.estimated_start_at)
     d.learn(turn=replace(job.turn, claim=waiting.claim))
     if limit is not None:
         d.look_again(limit)
     return d.step()
+
+
+def saved_answer(job: Job) -> tuple[object, ...]:
+    """Return what equals the scheduler's ``Waiting`` if that has no news."""
+    return job.reason, job.message, job.estimated_start_at, job.turn.claim
 
 
 def held_up(job: Job, attempt: Attempt | None, problem: str, now: float) -> JobStep:
@@ -162,6 +167,11 @@ def run_limit(job: Job) -> float | None:
 
 def run_timeout_text(job: Job) -> str:
     return f"ran longer than timeouts.run_hours = {job.spec.timeouts.run_hours:g}"
+
+
+def waits(job: Job) -> bool:
+    """Return whether the job waits for nodes."""
+    return job.state is JobState.PENDING and job.desired is Desired.RUN and not job.chain.awaits and job.turn.retry_at is None
 
 
 def waiting_since(job: Job, attempt: Attempt | None) -> float:

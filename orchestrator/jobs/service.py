@@ -29,7 +29,6 @@ from orchestrator.core.lifecycle import grace_of
 from orchestrator.core.missing_script import explain_missing, find_script
 from orchestrator.core.model import Checkpoint, Event, Job, attempt_source
 from orchestrator.core.nodes.waiting import apply_cordons
-from orchestrator.core.plan import waits
 from orchestrator.core.projects import DEFAULT_PROJECT
 from orchestrator.core.references import DataReference, list_paths, with_rivals
 from orchestrator.core.report_validation import validate_answer
@@ -45,6 +44,7 @@ from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.studies.trials import study_name
 from orchestrator.core.user_limits import UserLimits
 from orchestrator.core.verbs import REFUSALS, Effect, Verb, effect
+from orchestrator.core.without_group import waits
 from orchestrator.errors import Conflict, Forbidden, Gone, KeyReused, Locked, NotFound, Refused, Unavailable
 from orchestrator.jobs.admission import admit
 from orchestrator.jobs.checkpoint_inventory import Inventory

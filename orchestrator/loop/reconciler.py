@@ -21,6 +21,7 @@ from orchestrator.core.model import Job, World
 from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.plan import plan
 from orchestrator.core.report_validation import refuse_report
+from orchestrator.core.resting import RestingJobs
 from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import Conflict, LeaseLost, Unavailable
@@ -101,6 +102,7 @@ class Reconciler:
         self._executor = Executor(groups, lease.require, submit or self._pool.submit, wake, secrets, settle, with_user)
         self._node_pass, self._autoscaling = node_pass, Autoscaling(nodes, self._pool.submit)
         self._cost_pass = cost_pass
+        self._resting = RestingJobs()
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
         self._errors = 0
@@ -156,7 +158,7 @@ class Reconciler:
         world = self._judge_nodes(self._without_failed_reports(world), fence)
         now = self._clock.now()
         world = self._judge_costs(world, fence, now)
-        decided = plan(world, now, self._roots)
+        decided = plan(world, now, self._roots, resting=self._resting)
         self._failed = decided.broken.keys() - self._failed
         for job_id, error in decided.broken.items():
             self._errors += 1
@@ -169,7 +171,7 @@ class Reconciler:
         before = {job.id: job for job in world.jobs}
         if conflicts or any(_moved(step, before[step.job.id], world) for step in done):
             return SOON_S
-        return min(_pause(decided, now), IDLE_S if self._node_pass is None else NODES_S)
+        return min(_pause(decided, world, now), IDLE_S if self._node_pass is None else NODES_S)
 
     def _without_failed_reports(self, world: World) -> World:
         """Decide without the report that may have caused a failure, so that no report can block a cancel, a limit or the bill."""
@@ -252,10 +254,10 @@ def _moved(step: JobStep, before: Job, world: World) -> bool:
     return before.state is not step.job.state or (step.attempt is not None and (old is None or old.state is not step.attempt.state))
 
 
-def _pause(decided: Plan, now: float) -> float:
+def _pause(decided: Plan, world: World, now: float) -> float:
     live = [step for step in decided.steps if step.attempt is not None and step.attempt.state is not AttemptState.ENDED]
     settled = all(step.job.state is JobState.RUNNING and step.attempt and step.attempt.state is AttemptState.ACTIVE for step in live)
     pause = IDLE_S if not live else SETTLED_S if settled else UNSETTLED_S
-    waiting = any(step.job.state is JobState.PENDING for step in decided.steps)
+    waiting = any(job.state is JobState.PENDING for job in world.jobs)
     pause = min(pause, SETTLED_S) if waiting else pause
     return pause if decided.look_again_at is None else max(SOON_S, min(pause, decided.look_again_at - now))

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import closing
+from functools import cache
 from typing import Any
 
+from sqlalchemy import Engine
+
 from orchestrator.adapters.db.engine import open_engine
+from orchestrator.adapters.db.schema import upgrade
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tables import METADATA
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.group_spec import Roots
@@ -30,7 +34,7 @@ from tests.simulation.checks import CheckedStore, Violation, check_labels, check
 from tests.simulation.clock import Crash, Dice, JumpyClock, SimClock, at_once
 from tests.simulation.cluster import SimCluster
 from tests.simulation.kept import SEARCH_INTERVAL_S
-from tests.simulation.leases import DicedLeases, add_lease
+from tests.simulation.leases import DicedLeases
 
 ROUNDS = 45  # with faults
 CALM_S = 3 * 3600.0  # within which everything must have ended
@@ -44,6 +48,21 @@ SLOW_FAULTS = ("rise", "flip", "slow", "full")  # they show only in a job that t
 CHANGES = ({"priority": 30}, {"priority": 70}, {"restart.max_infrastructure": 1}, {"restart.max_user_errors": 3})
 
 
+@cache
+def _migrated() -> Engine:
+    engine = open_engine("sqlite://")
+    upgrade(engine)
+    return engine
+
+
+def new_database() -> Engine:
+    """Return an empty database in memory. Copying one is faster than migrating."""
+    engine = open_engine("sqlite://")
+    with closing(_migrated().raw_connection()) as source, closing(engine.raw_connection()) as target:
+        source.backup(target.driver_connection)
+    return engine
+
+
 class Run:
     """Everything of one seed."""
 
@@ -55,9 +74,7 @@ class Run:
         self.storm = seed % 3 == 2  # mostly nodes fail, so that jobs live long enough to change them several times
         self.cluster = SimCluster(self.clock, self.dice, nodes=nodes or (5 if self.storm else self.dice.random.randint(1, 4)))
         self.cluster.cuts_off |= cuts_off or self.storm
-        self.engine = open_engine("sqlite://")
-        METADATA.create_all(self.engine)
-        add_lease(self.engine)
+        self.engine = new_database()
         self.leases = DicedLeases(self.engine, self.dice)
         self.store: Any = CheckedStore(SqlStore(self.engine), self.dice, self.cluster.storage, self.cluster.left_of)
         self.cluster.saved_attempt = self.store.saved_attempt

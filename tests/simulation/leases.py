@@ -4,20 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy import Engine, insert
+from sqlalchemy import Engine
 
-from orchestrator.adapters.db.leases import RECONCILER, SqlLeases
-from orchestrator.adapters.db.tables import LEASES
+from orchestrator.adapters.db.leases import SqlLeases
 from orchestrator.core.lease import Lease
 from orchestrator.errors import Unavailable
 from orchestrator.loop.leadership import Leadership
 from tests.simulation.clock import Dice
-
-
-def add_lease(engine: Engine) -> None:
-    """What the migrations insert."""
-    with engine.begin() as connection:
-        connection.execute(insert(LEASES).values(name=RECONCILER, fence=0, beats=0))
 
 
 class DicedLeases(SqlLeases):

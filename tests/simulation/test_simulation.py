@@ -7,6 +7,7 @@ import logging
 import pytest
 
 from tests.simulation.driver import Run
+from tests.simulation.shortcuts import check_shortcuts
 
 pytestmark = pytest.mark.slow
 
@@ -20,6 +21,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("seed", seeds if one is None else [one])
 
 
-def test_everything_holds(seed: int, caplog: pytest.LogCaptureFixture) -> None:
+def test_everything_holds(seed: int, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     caplog.set_level(logging.ERROR)  # calls are lost on purpose, so skip their warnings
+    check_shortcuts(monkeypatch)
     Run(seed).whole()

@@ -92,6 +92,16 @@ def reading(engine: Engine) -> Iterator[Connection]:
 
 
 @contextmanager
+def reading_snapshot(engine: Engine) -> Iterator[Connection]:
+    """Like ``reading``, but all statements see the same moment, as they always do in SQLite."""
+    with _outages(), engine.connect() as connection:
+        if engine.dialect.name == "postgresql":
+            connection.execution_options(isolation_level="REPEATABLE READ")
+        with connection.begin():
+            yield connection
+
+
+@contextmanager
 def _outages() -> Iterator[None]:
     """Raise Unavailable, and count it, when the database itself fails. Errors in a statement pass unchanged."""
     try:

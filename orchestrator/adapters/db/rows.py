@@ -120,6 +120,6 @@ def _many_ranks(text: str) -> tuple[RankReport, ...]:
     return _RANKS.validate_python(from_json(text))
 
 
-@lru_cache(maxsize=5000)  # every reconciler pass reads all active jobs, and a spec rarely changes
+@lru_cache(maxsize=5000)  # a row is read again after each change, but its spec rarely changes
 def _spec(text: str) -> JobSpec:
     return JobSpec.model_validate_json(text, context=STORED)

@@ -17,7 +17,7 @@ from alembic.script import ScriptDirectory
 from sqlalchemy import Connection, Engine, delete, insert, inspect, select, text
 
 from orchestrator.adapters.db.engine import disable_timeouts, reading, writing
-from orchestrator.adapters.db.tables import META, METADATA
+from orchestrator.adapters.db.tables import META, METADATA, TRIGGERS
 
 _PACKAGE = Path(__file__).parents[2]
 _LOCK = 0x6B656570  # an arbitrary number that other programs on this database are unlikely to use
@@ -90,15 +90,25 @@ def require_current(engine: Engine) -> None:
 
 
 def require_columns(engine: Engine) -> None:
-    """Check that no column is missing, which would otherwise show only at its first use. Raises SchemaTooOld, Unavailable."""
+    """Check that no column or trigger is missing, which would otherwise show only at its first use. Raises SchemaTooOld, Unavailable."""
     with reading(engine) as connection:
         tables = inspect(connection).get_multi_columns(filter_names=list(METADATA.tables))
+        triggers = _find_missing_triggers(connection)
     found = {f"{table}.{column['name']}" for (_, table), columns in tables.items() for column in columns}
-    if missing := sorted({str(column) for table in METADATA.tables.values() for column in table.columns} - found):
+    columns = sorted({str(column) for table in METADATA.tables.values() for column in table.columns} - found)
+    if missing := [f"column {name}" for name in columns] + triggers:
         raise SchemaTooOld(
-            f"database: the column {missing[0]} is missing, and no upgrade adds it. `keepstep db check` lists all differences. "
+            f"database: the {missing[0]} is missing, and no upgrade adds it. `keepstep db check` lists all differences. "
             "Restore a backup, or start with a new database"
         )
+
+
+def _find_missing_triggers(connection: Connection) -> list[str]:
+    if connection.dialect.name == "postgresql":
+        query = "SELECT tgname FROM pg_trigger WHERE tgenabled <> 'D' AND pg_table_is_visible(tgrelid)"
+    else:
+        query = "SELECT name FROM sqlite_master WHERE type = 'trigger'"
+    return [f"trigger {name}" for name in sorted(TRIGGERS.difference(connection.scalars(text(query))))]
 
 
 def _known_revision(connection: Connection) -> str | None:
@@ -121,7 +131,8 @@ def drift(engine: Engine) -> list[str]:
     }  # fmt: skip
     with reading(engine) as connection:
         found = compare_metadata(MigrationContext.configure(connection, opts=options), METADATA)
-    return [_difference(one) for item in found for one in (item if isinstance(item, list) else [item])]
+        triggers = [f"{name} is missing" for name in _find_missing_triggers(connection)]
+    return [_difference(one) for item in found for one in (item if isinstance(item, list) else [item])] + triggers
 
 
 def _difference(found: Any) -> str:

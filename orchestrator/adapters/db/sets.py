@@ -46,7 +46,10 @@ class SqlSets:
         return sorted(readable(Job, JOBS, self._rows(_OPEN)), key=lambda job: job.created_at)
 
     def parents(self, jobs: Sequence[Job]) -> dict[str, Parent]:
-        ids, found = sorted({job_id for job in jobs for job_id in job.chain.awaits}), dict[str, Parent]()
+        """Return the jobs that ``jobs`` await. Those among ``jobs`` are not read again."""
+        awaited = {job_id for job in jobs for job_id in job.chain.awaits}
+        found = {job.id: Parent(job.name, job.state) for job in jobs if job.id in awaited and job.set_state is None} if awaited else {}
+        ids = sorted(awaited - found.keys())
         for first in range(0, len(ids), 10_000):  # databases limit the number of parameters
             query = select(JOBS.c.id, JOBS.c.name, JOBS.c.state, JOBS.c.set_state).where(JOBS.c.id.in_(ids[first : first + 10_000]))
             for job_id, name, state, text in self._rows(query):

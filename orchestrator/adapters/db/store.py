@@ -7,7 +7,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from secrets import token_hex
@@ -26,6 +25,7 @@ from orchestrator.adapters.db.metrics import archive
 from orchestrator.adapters.db.nodes import SqlNodes
 from orchestrator.adapters.db.notices import SqlOutbox, add_notices
 from orchestrator.adapters.db.notifications import notify
+from orchestrator.adapters.db.open_jobs import OpenJobs
 from orchestrator.adapters.db.pages import named
 from orchestrator.adapters.db.people import SqlPeople
 from orchestrator.adapters.db.projects import SqlProjects
@@ -51,15 +51,11 @@ from orchestrator.core.actions import JobStep
 from orchestrator.core.model import Attempt, Checkpoint, Event, Job
 from orchestrator.core.notices import about_job, preemptions
 from orchestrator.core.references import DataReference, DependentJob, list_named_references
-from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.core.user_limits import UserLimits
-from orchestrator.errors import KeyReused, Refused, Unreadable
+from orchestrator.errors import KeyReused, Refused
 from orchestrator.principal import SERVER, Principal
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
 
-_log = logging.getLogger(__name__)
-
-_ATTEMPT_OPEN = sorted(state.value for state in AttemptState if state != AttemptState.ENDED)
 _INTENT = ("desired", "grace_s", "forced", "suspended_by")
 _FIXED = (
     "id",
@@ -82,21 +78,7 @@ _EXPLANATION = ("reason", "message", "message_source", "estimated_start_at", "lo
 _BESIDES_RANKS = tuple(column.name for column in ATTEMPTS.columns if column.name not in ("job_id", "number", "ranks"))
 
 # This runs often, and building a statement takes longer than running it.
-_RUNS = JOBS.c.id.in_(select(ATTEMPTS.c.job_id).where(ATTEMPTS.c.state.in_(_ATTEMPT_OPEN)))
-# Thousands of members may wait at a rung, and the reconciler has nothing to do for them.
-_RESTS = and_(
-    JOBS.c.state == JobState.SUSPENDED.value,
-    JOBS.c.desired != Desired.CANCEL.value,
-    JOBS.c.stop_at.is_not(None),
-    func.coalesce(JOBS.c.step, 0) >= JOBS.c.stop_at,
-)
 _UPDATE_ATTEMPT = update(ATTEMPTS).where(ATTEMPTS.c.job_id == bindparam("its_job"), ATTEMPTS.c.number == bindparam("its_number"))
-_UNFINISHED = (
-    select(JOBS, ATTEMPTS)
-    .join(ATTEMPTS, and_(ATTEMPTS.c.job_id == JOBS.c.id, ATTEMPTS.c.number == JOBS.c.attempt), isouter=True)
-    .where(or_(JOBS.c.state.in_(OPEN_STATES), _RUNS), JOBS.c.kind == "job", ~_RESTS)
-    .order_by(JOBS.c.created_at, JOBS.c.id)
-)
 
 
 class SqlStore(JobQueries):
@@ -106,6 +88,7 @@ class SqlStore(JobQueries):
         super().__init__(engine, SERVER)
         self._write_probe, self.capacity = WriteProbe(engine), SqlCapacity(engine)
         self.nodes, self.outbox, self.ledger = SqlNodes(engine), SqlOutbox(engine), SqlLedger(engine)
+        self._open_jobs = OpenJobs(engine)
         self.stored_bytes = SqlStoredBytes(engine)
         self.sets, self.limits = SqlSets(engine), SqlCostLimits(engine)
         self.references = SqlReferences(engine)
@@ -233,20 +216,7 @@ class SqlStore(JobQueries):
 
     def open_jobs(self) -> tuple[list[Job], dict[str, Attempt]]:
         """Return jobs that the reconciler still handles, oldest first, and their newest attempts. Logs and skips unreadable rows."""
-        jobs: list[Job] = []
-        attempts: dict[str, Attempt] = {}
-        width = len(JOBS.columns)
-        for columns in self._rows(_UNFINISHED):
-            try:
-                job = value(Job, JOBS, named(JOBS, columns[:width]))
-                attempt = value(Attempt, ATTEMPTS, named(ATTEMPTS, columns[width:])) if columns[width] is not None else None
-            except Unreadable as error:
-                _log.exception("%s; KeepStep ignores this job until the record is repaired", error, extra={"job": error.job_id})
-                continue
-            jobs.append(job)
-            if attempt is not None:
-                attempts[job.id] = attempt
-        return jobs, attempts
+        return self._open_jobs.read()
 
     def sealed(self, job_id: str) -> str | None:
         """Return the job's sealed secrets. None if it has none."""

@@ -75,6 +75,8 @@ def _suits(node: Node, need: Need) -> bool:
 def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Job], world: World) -> dict[str, Placement | Waiting]:
     """Return the scheduler's ``answers``, where each reason to wait begins with the closed nodes that suit the job."""
     closed = [n for n in world.nodes or () if n.state is NodeState.READY and (n.wish is not Wish.SCHEDULABLE or n.id in world.in_check)]
+    if not closed and not world.barred:
+        return answers
     head_stops = any(node.head and node.shuts_down for node in closed)
 
     @cache  # many jobs have the same needs
@@ -94,7 +96,7 @@ def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Jo
         return _listed(barred, "avoided, because jobs of this project could not start there")
 
     explained = dict(answers)
-    for job in jobs if closed or world.barred else ():
+    for job in jobs:
         if isinstance(answer := answers.get(job.id), Waiting):
             nodes = preface(need_per_node(job.spec.resources)) + name_barred(job.project)
             explained[job.id] = answer._replace(message=nodes + answer.message)

@@ -6,7 +6,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Literal, NamedTuple
 
 from orchestrator.core.claims import Claim
@@ -92,7 +92,7 @@ class Request(Contender):
     @cached_property
     def shape(self) -> tuple[object, ...]:
         """If a request gets nothing, neither does one of the same shape behind it."""
-        return (
+        return _intern(
             self.project,
             self.need,
             self.nodes,
@@ -103,6 +103,11 @@ class Request(Contender):
             self.only_spares,
             self.overdue,
         )
+
+
+@lru_cache(maxsize=10_000)  # equal shapes are then one object, which is fast to compare
+def _intern(*shape: object) -> tuple[object, ...]:
+    return shape
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
 from keepstep.reasons import Reason
@@ -24,6 +24,7 @@ NO_BORROWING = {
     "auto": "a job borrows GPUs only after it has shown that it can resume",
     False: "a job with `preemptible: false` cannot borrow GPUs",
 }
+Reasons = dict[tuple[object, ...], tuple[Reason, str]]  # many jobs wait for the same reason
 
 
 def explain(decided: Schedule, jobs: Mapping[str, Job], pending: Collection[str]) -> dict[str, Placement | Waiting]:
@@ -33,21 +34,27 @@ def explain(decided: Schedule, jobs: Mapping[str, Job], pending: Collection[str]
     }
     queue = [request for request in decided.queue if request.id in pending]
     first = [request.id for request in queue[:NAMED]]
-    known: dict[tuple[object, ...], tuple[Reason, str]] = {}  # many jobs wait for the same reason
-    for ahead, request in enumerate(queue):
-        claim, job = decided.claims.get(request.id), jobs[request.id]
-        key = (request.shape, decided.obstacles.get(request.id), request.id in decided.in_quota, job.spec.preemptible)
-        if claim is not None:
-            reason, text = Reason.WAITING_FOR_ROOM, f"{wants(request.need, len(claim.nodes))}; {making_room(claim, jobs)}"
-            text += _quota(decided, request)
-        else:
-            reason, text = known.get(key) or known.setdefault(key, _why(decided, request, job))
-        saved = claim if claim is not None and claim.evictions else None
-        text += f"; {_position(first, ahead)}"
-        if reason is Reason.WAITING_FOR_QUOTA and decided.obstacles[request.id] is not Obstacle.LIMIT:
-            text += f"; {_advise_borrowing(job)}"
-        answers[request.id] = Waiting(reason, text, None, saved)
+    reasons: Reasons = {}
+    special = decided.claims.keys() | decided.obstacles.keys()
+    for ahead, end in _split_by_position(len(queue)):
+        position = _position(first, ahead)
+        alike: dict[tuple[object, ...], Waiting] = {}  # most of a long queue shares a few answers
+        for request in queue[ahead:end]:
+            job_id = request.id
+            key = (job_id,) if job_id in special else (id(request.shape), job_id in decided.in_quota)
+            answers[job_id] = alike.get(key) or alike.setdefault(key, _answer(decided, request, jobs, position, reasons))
     return answers
+
+
+def _answer(decided: Schedule, request: Request, jobs: Mapping[str, Job], position: str, reasons: Reasons) -> Waiting:
+    if (claim := decided.claims.get(request.id)) is not None:
+        text = f"{wants(request.need, len(claim.nodes))}; {making_room(claim, jobs)}{_quota(decided, request)}; {position}"
+        return Waiting(Reason.WAITING_FOR_ROOM, text, None, claim if claim.evictions else None)
+    job, obstacle = jobs[request.id], decided.obstacles.get(request.id)
+    key = (request.shape, obstacle, request.id in decided.in_quota, job.spec.preemptible)
+    reason, text = reasons.get(key) or reasons.setdefault(key, _why(decided, request, job))
+    advice = f"; {_advise_borrowing(job)}" if reason is Reason.WAITING_FOR_QUOTA and obstacle is not Obstacle.LIMIT else ""
+    return Waiting(reason, f"{text}; {position}{advice}")
 
 
 def _advise_borrowing(job: Job) -> str:
@@ -57,10 +64,18 @@ def _advise_borrowing(job: Job) -> str:
     return f"{offer}, run `keepstep set {job.member_of or job.id} --preemptible`"
 
 
+def _split_by_position(length: int) -> Iterator[tuple[int, int]]:
+    """Yield the ranges of a queue that share a position. Far back it is rounded, or each start would change every job's message."""
+    ahead = 0
+    while ahead < length:
+        end = ahead + (1 if ahead < EXACT else 10 ** (len(str(ahead)) - 1))
+        yield ahead, end
+        ahead = end
+
+
 def _position(first: Sequence[str], ahead: int) -> str:
-    """Far back, round the position. Otherwise each start would change the message of every job in a long queue."""
     if ahead >= EXACT:
-        return f"at least {ahead - ahead % 10 ** (len(str(ahead)) - 1):,} jobs are ahead of it in the queue"
+        return f"at least {ahead:,} jobs are ahead of it in the queue"
     return (f"behind {_listed(first[:ahead], ahead)}; " if ahead else "") + f"position {ahead + 1} in the queue"
 
 

@@ -37,6 +37,13 @@ def waiting_request(job: Job, attempt: Attempt | None, rules: Rules, now: float)
     )
 
 
+def standing_changes_at(job: Job, attempt: Attempt | None, rules: Rules, now: float) -> float:
+    """Return until when waiting changes neither a job's level nor whether it is overdue. That is a second early, because of rounding."""
+    began_at = waiting_since(job, attempt) - job.waits.queued_s
+    moments = (began_at + rules.max_wait_s / 2, began_at + rules.max_wait_s)
+    return next((at - 1.0 for at in moments if now < at + 1.0), math.inf)
+
+
 def fewest_to_start(job: Job) -> int:
     """A job starts small unless its script, or a checkpoint that we know nothing about, may need all nodes."""
     resources, elastic = job.spec.resources, job.turn.elastic

@@ -60,8 +60,11 @@ class Returning:
             elif is_missing or attempt.state is AttemptState.REMOVING:
                 pool.claim(need_per_node(job.spec.resources), self._find_ids(site.nodes) - {place.node_id for place in attempt.nodes})
 
-    def steer(self, request: Request) -> Request:
-        """Make a waiting job choose the nodes with its snapshots first, and those with the snapshots of others last."""
+    def steer(self, requests: Iterable[Request]) -> list[Request]:
+        """Make each waiting job choose the nodes with its snapshots first, and those with the snapshots of others last."""
+        return list(map(self._steer, requests) if self._kept else requests)
+
+    def _steer(self, request: Request) -> Request:
         site = self._kept.get(request.id)
         if site is None:
             return replace(request, avoided=request.avoided | self._keeping_ids) if self._keeping else request

@@ -6,9 +6,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from orchestrator.core.model import Attempt, GroupView, Node, NodeState, Presence, Wish
-from orchestrator.core.resources import Room, least, room, without
+from orchestrator.core.resources import Room, room
 from orchestrator.core.scheduling.pool import NodeRoom, Pool
 from orchestrator.core.states import AttemptState
+
+Amounts = tuple[float, float, float]  # the arguments of ``room``
 
 
 def rooms(nodes: Iterable[Node], attempts: Iterable[Attempt], groups: Mapping[tuple[str, int], GroupView]) -> list[NodeRoom]:
@@ -16,26 +18,35 @@ def rooms(nodes: Iterable[Node], attempts: Iterable[Attempt], groups: Mapping[tu
 
     Ray does not know groups that are still being created, so their share is subtracted from Ray's free resources too.
     """
-    reserved: dict[str, list[tuple[Room, bool]]] = {}
+    reserved: dict[str, list[tuple[Attempt, bool]]] = {}
     for attempt in attempts:
         if attempt.state is AttemptState.ENDED:
             continue
         view = groups.get((attempt.job_id, attempt.number))
         in_ray = view is not None and view.presence is Presence.PRESENT
-        share = room(attempt.cpus_per_node, attempt.gpus_per_node, attempt.memory_gb)
         for place in attempt.nodes:
-            reserved.setdefault(place.node_id, []).append((share, in_ray))
+            reserved.setdefault(place.node_id, []).append((attempt, in_ray))
     found = []
     for node in sorted(nodes, key=lambda n: n.id):
         if node.state is not NodeState.READY or node.wish is not Wish.SCHEDULABLE or node.cpus <= 0:  # a head may have no cores
             continue
-        total = room(node.cpus, node.gpus, node.memory_gb)
-        ours, rays = total, room(node.free_cpus, node.free_gpus, node.free_memory_gb)
-        for share, in_ray in reserved.get(node.id, ()):
-            ours = without(ours, share)
-            rays = rays if in_ray else without(rays, share)
-        found.append(NodeRoom(node.id, total, least(ours, rays), node.name, node.labels))
+        free = _free_room(node, reserved.get(node.id, ()))
+        found.append(NodeRoom(node.id, room(node.cpus, node.gpus, node.memory_gb), free, node.name, node.labels))
     return found
+
+
+def _free_room(node: Node, reserved: Iterable[tuple[Attempt, bool]]) -> Room:
+    ours: Amounts = node.cpus, node.gpus, node.memory_gb
+    rays = node.free_cpus, node.free_gpus, node.free_memory_gb
+    for attempt, in_ray in reserved:
+        ours = _subtract(ours, attempt)
+        rays = rays if in_ray else _subtract(rays, attempt)
+    return room(max(0.0, min(ours[0], rays[0])), max(0.0, min(ours[1], rays[1])), max(0.0, min(ours[2], rays[2])))
+
+
+def _subtract(amounts: Amounts, attempt: Attempt) -> Amounts:
+    cpus, gpus, memory_gb = amounts
+    return cpus - attempt.cpus_per_node, gpus - attempt.gpus_per_node, memory_gb - attempt.memory_gb
 
 
 def idle_pool(nodes: Iterable[Node]) -> Pool:

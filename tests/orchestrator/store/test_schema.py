@@ -21,7 +21,7 @@ from orchestrator.settings import Settings
 
 from .values import new_job, submitted
 
-NEWEST = "0016"
+NEWEST = "0017"
 
 
 def test_the_migrated_schema_is_the_one_in_the_code(engine: Engine) -> None:
