@@ -37,7 +37,7 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False, rest
     awake = resting.wake(world, now)
     orphaned = {job_id for job_id, _ in world.orphaned_groups}
     steps, broken = _decide_each(awake, world, orphaned, resting, now, roots)
-    waiting = [step.job for step in steps.values() if waits(step.job) and not step.changed]
+    waiting = [step.job for step in steps.values() if not step.changed and waits(step.job)]
     decided = decide_queue(_after(world, awake, steps, broken), waiting, now, resting)
     if woken := [resting.jobs[job_id] for job_id in decided.answers if job_id in resting.jobs]:
         awake = tuple(sorted((*awake, *woken), key=attrgetter("created_at", "id")))

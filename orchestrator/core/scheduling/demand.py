@@ -26,14 +26,15 @@ def demand(decided: Schedule, holders: Iterable[Holder]) -> Demand:
         if left <= 0:
             break
         each = 0 if request.id in decided.claims else request.need.gpus  # the accounts count claims already
-        bounds = (below_limit,) if request.preemptible else (below_limit, in_quota)
-        allowed = min(bound.get(request.project, math.inf) for bound in bounds)
-        nodes = int(min(request.nodes, allowed / each)) if each else request.nodes
+        limit, quota = below_limit.get(request.project, math.inf), in_quota.get(request.project, math.inf)
+        allowed = limit if request.preemptible else min(limit, quota)
+        nodes = request.nodes if not each or each * request.nodes <= allowed else int(allowed / each)
         if nodes >= request.fewest:
             wanted[request.need] += nodes
             left -= nodes
-            for bound in bounds:
-                bound[request.project] = bound.get(request.project, math.inf) - each * nodes
+            below_limit[request.project] = limit - each * nodes
+            if not request.preemptible:
+                in_quota[request.project] = quota - each * nodes
     if not wanted:
         return ()
     for holder in holders:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
+from functools import cache, partial
 
 from keepstep.reasons import Reason
 from orchestrator.core.claims import Claim, Remedy
@@ -24,7 +25,6 @@ NO_BORROWING = {
     "auto": "a job borrows GPUs only after it has shown that it can resume",
     False: "a job with `preemptible: false` cannot borrow GPUs",
 }
-Reasons = dict[tuple[object, ...], tuple[Reason, str]]  # many jobs wait for the same reason
 
 
 def explain(decided: Schedule, jobs: Mapping[str, Job], pending: Collection[str]) -> dict[str, Placement | Waiting]:
@@ -34,27 +34,46 @@ def explain(decided: Schedule, jobs: Mapping[str, Job], pending: Collection[str]
     }
     queue = [request for request in decided.queue if request.id in pending]
     first = [request.id for request in queue[:NAMED]]
-    reasons: Reasons = {}
     special = decided.claims.keys() | decided.obstacles.keys()
+    reasons = _Reasons(decided, jobs)
     for ahead, end in _split_by_position(len(queue)):
         position = _position(first, ahead)
-        alike: dict[tuple[object, ...], Waiting] = {}  # most of a long queue shares a few answers
+        alike: tuple[dict[int, Waiting], ...] = {}, {}  # by shape, outside and inside the quota; a long queue shares few answers
         for request in queue[ahead:end]:
             job_id = request.id
-            key = (job_id,) if job_id in special else (id(request.shape), job_id in decided.in_quota)
-            answers[job_id] = alike.get(key) or alike.setdefault(key, _answer(decided, request, jobs, position, reasons))
+            if job_id in special:
+                answers[job_id] = reasons.answer_special(request, position)
+                continue
+            known, shape = alike[job_id in decided.in_quota], id(request.shape)
+            answers[job_id] = known.get(shape) or known.setdefault(shape, reasons.answer(request, position))
     return answers
 
 
-def _answer(decided: Schedule, request: Request, jobs: Mapping[str, Job], position: str, reasons: Reasons) -> Waiting:
-    if (claim := decided.claims.get(request.id)) is not None:
-        text = f"{wants(request.need, len(claim.nodes))}; {making_room(claim, jobs)}{_quota(decided, request)}; {position}"
-        return Waiting(Reason.WAITING_FOR_ROOM, text, None, claim if claim.evictions else None)
-    job, obstacle = jobs[request.id], decided.obstacles.get(request.id)
-    key = (request.shape, obstacle, request.id in decided.in_quota, job.spec.preemptible)
-    reason, text = reasons.get(key) or reasons.setdefault(key, _why(decided, request, job))
-    advice = f"; {_advise_borrowing(job)}" if reason is Reason.WAITING_FOR_QUOTA and obstacle is not Obstacle.LIMIT else ""
-    return Waiting(reason, f"{text}; {position}{advice}")
+class _Reasons:
+    """Words each reason once, because many jobs wait for the same one."""
+
+    def __init__(self, decided: Schedule, jobs: Mapping[str, Job]) -> None:
+        self._decided, self._jobs = decided, jobs
+        self._known: dict[tuple[object, ...], tuple[Reason, str]] = {}
+        self._why_not = cache(partial(why_not, decided.pool))
+
+    def answer(self, request: Request, position: str, obstacle: Obstacle | None = None) -> Waiting:
+        key = (id(request.shape), request.id in self._decided.in_quota, obstacle, obstacle and self._jobs[request.id].spec.preemptible)
+        if key not in self._known:
+            self._known[key] = _why(self._decided, request, self._jobs[request.id], *self._why_not(request.need, request.fewest))
+        reason, text = self._known[key]
+        return Waiting(reason, f"{text}; {position}")
+
+    def answer_special(self, request: Request, position: str) -> Waiting:
+        """Answer a request that has a claim or an obstacle."""
+        if (claim := self._decided.claims.get(request.id)) is not None:
+            text = f"{wants(request.need, len(claim.nodes))}; {making_room(claim, self._jobs)}{_quota(self._decided, request)}"
+            return Waiting(Reason.WAITING_FOR_ROOM, f"{text}; {position}", None, claim if claim.evictions else None)
+        obstacle = self._decided.obstacles[request.id]
+        answer = self.answer(request, position, obstacle)
+        if answer.reason is Reason.WAITING_FOR_QUOTA and obstacle is not Obstacle.LIMIT:
+            return Waiting(answer.reason, f"{answer.message}; {_advise_borrowing(self._jobs[request.id])}")
+        return answer
 
 
 def _advise_borrowing(job: Job) -> str:
@@ -92,8 +111,8 @@ def _owner(job: Job | None) -> str:
     return "" if job is None else f" of project {job.project}"
 
 
-def _why(decided: Schedule, request: Request, job: Job) -> tuple[Reason, str]:
-    reason, text = why_not(decided.pool, request.need, request.fewest)
+def _why(decided: Schedule, request: Request, job: Job, reason: Reason, text: str) -> tuple[Reason, str]:
+    """``reason``, ``text``: why the nodes have no room for it."""
     account, wanted = decided.shares.of(request.project), wants(request.need, request.fewest)
     project, obstacle = account.project, decided.obstacles.get(request.id)
     if reason is Reason.WAITING_FOR_NODES or obstacle is None:

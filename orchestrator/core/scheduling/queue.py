@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -87,7 +88,8 @@ def _run_scheduler(
     types = {node.id: node.gpu_type or "" for node in nodes.values() if node.gpus}
     decided = schedule(requests + growing, holders, pool, types, world.rules, now)
     answers = explain(decided, jobs, pending)
-    answers |= _estimate(answers, decided, jobs, running, now)
+    ending = [pair for pair, one in zip(running, holders, strict=True) if one.ends_at < math.inf]
+    answers |= _estimate(answers, decided, jobs, ending, now)
     return Decided(name_closed_nodes(answers, (jobs[job_id] for job_id in pending), world), decided, jobs, demand(decided, holders))
 
 
