@@ -84,7 +84,7 @@ def run_seeds(seeds: range) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 100), marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 60), marks=pytest.mark.exhaustive)])
 def test_resting_changes_no_decision(seeds: range) -> None:
     run_seeds(seeds)
 

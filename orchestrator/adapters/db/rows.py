@@ -60,10 +60,12 @@ def _warn_once(job_id: str, column: str) -> None:
     _log.warning("the job has reported invalid %s, so KeepStep leaves them out", column, extra={"job": job_id})
 
 
-def require_readable(cls: type, table: Table, records: Iterable[Any]) -> None:
-    """Raise Unreadable if the row of one of the ``records`` could not be read back whole."""
-    for record in records:
-        _parse_row(cls, table, row(table, record))
+def require_readable(cls: type, table: Table, records: Iterable[Any]) -> list[dict[str, Any]]:
+    """Return the rows of the ``records``. Raises Unreadable if one could not be read back whole."""
+    rows = [row(table, record) for record in records]
+    for columns in rows:
+        _parse_row(cls, table, columns)
+    return rows
 
 
 def _parse_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:

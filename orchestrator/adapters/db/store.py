@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from secrets import token_hex
+from typing import Any
 
 from pydantic_core import to_json
 from sqlalchemy import Connection, Engine, and_, bindparam, delete, exists, func, or_, select, text, update
@@ -181,6 +182,7 @@ class SqlStore(JobQueries):
         if not step.changed:
             return step.job
         _require_readable(step)
+        attempt_row = _encode_attempt(step)
         status = tuple(name for name in JOBS.columns.keys() if name not in _FIXED + _INTENT + _OF_OTHERS)  # noqa: SIM118
         if step.job.is_paused_by_verification:  # the only request that the reconciler makes
             status += ("desired",)
@@ -188,7 +190,7 @@ class SqlStore(JobQueries):
             guard(connection, fence)
             saved = guarded_update(connection, step.job, status)
             if step.attempt is not None:
-                _save_attempt(connection, step.attempt, step.same_ranks)
+                _save_attempt(connection, step.attempt, attempt_row, step.same_ranks)
             insert_events(connection, step.job, step.events)
             incidents = {incident.key: row(INCIDENTS, incident) for incident in step.incidents}
             upsert(connection, INCIDENTS, list(incidents.values()), ("job_id", "attempt", "generation", "number"))
@@ -324,19 +326,25 @@ class SqlStore(JobQueries):
 
 def _require_readable(step: JobStep) -> None:
     require_readable(Job, JOBS, [step.job])
-    if step.attempt is not None:
-        require_readable(Attempt, ATTEMPTS, [replace(step.attempt, ranks=()) if step.same_ranks else step.attempt])
     require_readable(Event, EVENTS, step.events)
     require_readable(Incident, INCIDENTS, step.incidents)
     require_readable(Checkpoint, CHECKPOINTS, step.checkpoints)
 
 
-def _save_attempt(connection: Connection, attempt: Attempt, same_ranks: bool) -> None:
+def _encode_attempt(step: JobStep) -> dict[str, Any]:
+    """Return the attempt's row, without ranks that are stored already. Raises Unreadable."""
+    if step.attempt is None:
+        return {}
+    return require_readable(Attempt, ATTEMPTS, [replace(step.attempt, ranks=()) if step.same_ranks else step.attempt])[0]
+
+
+def _save_attempt(connection: Connection, attempt: Attempt, columns: dict[str, Any], same_ranks: bool) -> None:
     if same_ranks:
         keys = {"its_job": clean(attempt.job_id), "its_number": attempt.number}
-        if connection.execute(_UPDATE_ATTEMPT, row(ATTEMPTS, attempt, _BESIDES_RANKS) | keys).rowcount:
+        if connection.execute(_UPDATE_ATTEMPT, {name: columns[name] for name in _BESIDES_RANKS} | keys).rowcount:
             return
-    upsert(connection, ATTEMPTS, [row(ATTEMPTS, attempt)], ("job_id", "number"))
+        columns = row(ATTEMPTS, attempt)
+    upsert(connection, ATTEMPTS, [columns], ("job_id", "number"))
 
 
 def _active_retry(connection: Connection, job: Job) -> Job | None:
