@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import os
 import signal
@@ -10,12 +11,14 @@ import sys
 import tempfile
 import weakref
 from collections.abc import Callable, Iterator, KeysView
+from pathlib import PosixPath
 from typing import IO, Any, TypeVar
 
 from keepstep.patches.python import VARIABLE_READS
 
 T = TypeVar("T")
 FORK_LIMIT_S = 300
+_BATCH = 200  # objects whose references we list at once
 ARGV = "sys.argv"  # among the names of variables
 _SCRIPT, _WHOLE_ARGV = f"{ARGV}[0]", f"{ARGV}[:]"
 
@@ -90,3 +93,24 @@ def recording_reads() -> Iterator[dict[str, set[str]]]:
         sys.argv = sys.argv.copy()  # with the import's changes
         if arguments() is not None:  # a module keeps the list
             read[_WHOLE_ARGV] = set()
+
+
+def find_path_holders(cwd: str, tmp: str) -> Iterator[tuple[object, list[Any]]]:
+    """Yield each object that refers to paths below these folders, with those paths."""
+    objects, folders, seen = gc.get_objects(), (cwd, tmp), set()
+    whole_paths = [one for one in objects if type(one) is PosixPath]
+    skipped = set(map(id, (*whole_paths, *gc.get_referents(*whole_paths))))  # we replace such a path, not its parts
+    while batch := objects[-_BATCH:]:
+        del objects[-_BATCH:]
+        found = set()
+        for one in gc.get_referents(*batch):
+            kind = type(one)
+            if kind is str or kind is PosixPath:
+                if str(one).startswith(folders):
+                    found.add(id(one))
+            elif (kind is tuple or kind is dict) and not gc.is_tracked(one) and id(one) not in seen:
+                seen.add(id(one))
+                objects.append(one)  # the collector does not list containers that have only plain values
+        for holder in batch if found else ():
+            if id(holder) not in skipped and (paths := [one for one in gc.get_referents(holder) if id(one) in found]):
+                yield holder, paths

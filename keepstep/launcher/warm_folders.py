@@ -7,14 +7,14 @@ import importlib
 import os
 import re
 import sys
-from collections.abc import Iterator
 from hashlib import blake2b
 from pathlib import Path, PosixPath
 from typing import Any
 
+from keepstep.launcher.side_effects import find_path_holders
+
 SETTINGS_FILES = (".env*", "*rc")  # imports look for such files in the current folder, for example matplotlibrc
 PACKAGE_FILES = ("*-info", "*.pth", "*customize", "*customize.py")  # in a folder of the module path
-_BATCH = 200  # objects whose references we list at once
 
 
 class RememberedPaths:
@@ -28,7 +28,7 @@ class RememberedPaths:
         importlib.invalidate_caches()
         gc.unfreeze()
         gc.collect()
-        holders = list(_find_holders(cwd, tmp))
+        holders = list(find_path_holders(cwd, tmp))
         self.places: list[tuple[Any, Any, str | Path]] = []
         self.is_movable = True
         harmless = set(map(id, (cwd, *sys.path)))  # our own argument, and the keys of the import system's caches
@@ -54,27 +54,6 @@ class RememberedPaths:
     def translate(self, text: str) -> str:
         """Return ``text`` with the folders of the last ``move``."""
         return re.sub(f"({re.escape(self.tmp)}|{re.escape(self.cwd)})(?![^/:])", lambda match: self._targets[match[0]], text)
-
-
-def _find_holders(cwd: str, tmp: str) -> Iterator[tuple[object, list[Any]]]:
-    """Yield each object that refers to paths below these folders, with those paths."""
-    objects, folders, seen = gc.get_objects(), (cwd, tmp), set()
-    whole_paths = [one for one in objects if type(one) is PosixPath]
-    skipped = set(map(id, (*whole_paths, *gc.get_referents(*whole_paths))))  # we replace such a path, not its parts
-    while batch := objects[-_BATCH:]:
-        del objects[-_BATCH:]
-        found = set()
-        for one in gc.get_referents(*batch):
-            kind = type(one)
-            if kind is str or kind is PosixPath:
-                if str(one).startswith(folders):
-                    found.add(id(one))
-            elif (kind is tuple or kind is dict) and not gc.is_tracked(one) and id(one) not in seen:
-                seen.add(id(one))
-                objects.append(one)  # the collector does not list containers that have only plain values
-        for holder in batch if found else ():
-            if id(holder) not in skipped and (paths := [one for one in gc.get_referents(holder) if id(one) in found]):
-                yield holder, paths
 
 
 def is_below(path: str, folder: str) -> bool:
