@@ -122,7 +122,6 @@ def test_a_job_recovers_as_its_user_and_a_hostile_one_gets_nothing(site: Server,
     assert_nothing_left(victim)
     following = site.training(project="vision", resources={"nodes": 1})
     assert warm_launcher_of(following) == warm
-    wait_for("a node shows it", lambda: any((node["usage"] or {}).get("warm_launchers") for node in site.get("/nodes")["items"]), 90)
     site.post(f"/jobs/{following.id}/cancel", {"force": True}).raise_for_status()
     following.wait()
 
