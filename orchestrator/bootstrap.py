@@ -48,6 +48,7 @@ from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler, Work
 from orchestrator.loop.set_loop import SetLoop
 from orchestrator.loop.stopwatch import RemoteClock
+from orchestrator.loop.warm_up_pass import WarmUpPass
 from orchestrator.maintenance import replace_old_cluster, require_schema, upgrade_database
 from orchestrator.node_service import NodeService
 from orchestrator.notices.courier import Courier
@@ -58,7 +59,7 @@ from orchestrator.people.project_users import ProjectUsers
 from orchestrator.people.projects import Projects
 from orchestrator.people.storage_quota import StorageQuota
 from orchestrator.people.users import Users
-from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes, StorageProofs
+from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes, StorageProofs, WarmUps
 from orchestrator.principal import Principal
 from orchestrator.remembered import load_storage
 from orchestrator.roles import Role
@@ -146,6 +147,8 @@ def assemble(
     ranks_may_outlive_ray: bool = False,
     monitors: Monitors | None = None,
     proofs: StorageProofs | None = None,
+    warm_ups: WarmUps | None = None,
+    warm_frameworks: Sequence[str] = (),
     costs: Costs | None = None,
     rules: Rules | None = None,
     user_limits: UserLimits | None = None,
@@ -179,6 +182,7 @@ def assemble(
         store, groups, nodes, clock, places, wake, leadership, secrets, inventory.settle,
         ranks_may_outlive_ray=ranks_may_outlive_ray, node_pass=NodePass(store.nodes, monitors, clock, wake, proofs=proofs), rules=rules,
         with_user=unix_users.with_user, cost_pass=CostPass(store.limits, costs),
+        warm_up_pass=WarmUpPass(warm_ups, warm_frameworks, places, secrets, unix_users.with_user) if warm_ups and warm_frameworks else None,
     )  # fmt: skip
     measurements = Measurements(store, costs, folder_of)
     sets = Reports(store, costs, measurements), SetLoop(store, service, measurements, costs, clock, lambda: leadership.fence, wake)
@@ -247,6 +251,7 @@ def running(
             proofs=NodeProofs(settings.storage, partial(cluster.call, "prove_storage"), settings.ray_address is None, wake.set),
             costs=Costs(store, clock, settings.prices, settings.currency), rules=settings.rules, uids=settings.uids,
             user_limits=settings.user_limits, isolate_admins=settings.isolate_admins,
+            warm_ups=cluster, warm_frameworks=settings.warm.frameworks,
             closed=[str(settings.state_dir), "/proc", "/dev"],
             webhook_url=settings.webhook_url.get_secret_value() if settings.webhook_url else None,
         )  # fmt: skip

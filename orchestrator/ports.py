@@ -130,6 +130,18 @@ class Monitors(Protocol):
         ...
 
 
+class WarmUps(Protocol):
+    """Gets free nodes ready for jobs, one warm-up per node at a time. Every call raises Unavailable if Ray does not respond."""
+
+    def warm_up(self, spec: GroupSpec, secrets: Secrets) -> str | None:
+        """Build the runtime and import the libraries on the only node of ``spec``, which can take minutes. Return why that failed."""
+        ...
+
+    def end_warm_up(self, node_id: str) -> None:
+        """Make the node's ``warm_up`` return now, if one runs."""
+        ...
+
+
 class StorageProofs(Protocol):
     def proofs(self, nodes: Sequence[Node], occasions: Mapping[str, Hashable]) -> dict[str, StorageProof]:
         """Return the newest proof of each node that needs one, by id. Starts another if the node's occasion changes. Waits for none."""

@@ -358,6 +358,7 @@ class World:
     barred: dict[str, set[str]] = field(default_factory=dict)  # project -> ids of suspect nodes on which its jobs could not start
     idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
     memory_percent: dict[str, float] = field(default_factory=dict)  # in use, by the name of each node whose monitor says so
+    warm_nodes: dict[str, list[str]] = field(default_factory=dict)  # job id -> ids of the free nodes that are ready to take over
     rules: Rules = field(default_factory=Rules)
     sets: dict[str, Job] = field(default_factory=dict)  # sweeps and studies that have not ended; they are not in ``jobs``
     parents: dict[str, Parent] = field(default_factory=dict)  # that ``jobs`` await

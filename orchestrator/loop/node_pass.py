@@ -59,6 +59,11 @@ class NodePass:
         self._capacity = CapacityMeter(store)
         self._usage = UsageMeter(store)
 
+    @property
+    def reports(self) -> Mapping[str, HealthReport]:
+        """Of the monitors in the last pass, by node name."""
+        return self._reports
+
     def run(self, world: World, fence: int) -> World:
         """Apply the node rules, and return ``world`` with their result. Raises Conflict, LeaseLost, Unavailable."""
         if world.nodes is None:

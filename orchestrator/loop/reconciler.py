@@ -33,6 +33,7 @@ from orchestrator.loop.executor import Executor, Submit, WithUser
 from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.observer import Observer
+from orchestrator.loop.warm_up_pass import WarmUpPass
 from orchestrator.ports import Clock, Groups, Nodes, Store
 
 _log = logging.getLogger(__name__)
@@ -84,6 +85,7 @@ class Reconciler:
         rules: Rules | None = None,
         with_user: WithUser = lambda spec: spec,
         cost_pass: CostPass | None = None,
+        warm_up_pass: WarmUpPass | None = None,
     ) -> None:
         """``settle``, ``submit``, ``with_user``: see Executor. ``ranks_may_outlive_ray``: see Observer. ``node_pass``: None: no rules."""
         self._store, self._clock, self._roots, self._wake, self._lease = store, clock, roots, wake, lease
@@ -103,6 +105,7 @@ class Reconciler:
         self._node_pass, self._autoscaling = node_pass, Autoscaling(nodes, self._pool.submit)
         self._cost_pass = cost_pass
         self._resting = RestingJobs()
+        self._warm_up_pass = warm_up_pass
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
         self._errors = 0
@@ -156,6 +159,8 @@ class Reconciler:
     def _pass(self, fence: int) -> float:
         world = self._observer.world(fence, *self._executor.collect())
         world = self._judge_nodes(self._without_failed_reports(world), fence)
+        if self._warm_up_pass is not None:
+            world = replace(world, warm_nodes=self._warm_up_pass.warm_nodes)
         now = self._clock.now()
         world = self._judge_costs(world, fence, now)
         decided = plan(world, now, self._roots, resting=self._resting)
@@ -168,6 +173,7 @@ class Reconciler:
         self._executor.start([*(action for step in done for action in step.actions), *decided.sweep])
         if world.nodes is not None:
             self._autoscaling.ask_for(decided.demand, now)
+        self._warm_free_nodes(world, now)
         before = {job.id: job for job in world.jobs}
         if conflicts or any(_moved(step, before[step.job.id], world) for step in done):
             return SOON_S
@@ -204,6 +210,14 @@ class Reconciler:
             self._errors += 1
             _log.exception("KeepStep cannot check the cost limits")
             return world
+
+    def _warm_free_nodes(self, world: World, now: float) -> None:
+        try:
+            if self._warm_up_pass is not None:
+                self._warm_up_pass.run(world, self._node_pass.reports if self._node_pass else {}, now)
+        except Exception:
+            self._errors += 1
+            _log.exception("KeepStep cannot warm free nodes, so they may take over more slowly")
 
     def _save(self, decided: Plan, fence: int) -> tuple[list[JobStep], int]:
         """Save the decisions. Return those whose actions may start, and the number of conflicts."""

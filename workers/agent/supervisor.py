@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from keepstep.frameworks.registry import FRAMEWORKS, base_of, strategy_of
+from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
 from keepstep.launcher.process_tree import adopt_orphans
 from keepstep.rank.strangers import TRUSTED_NETWORKS, report_strangers_at, trust
 from keepstep.reasons import EventReason
@@ -42,7 +42,7 @@ from workers.agent.share_writer import ShareWriter
 from workers.agent.snapshot_survey import SnapshotSurvey
 from workers.agent.staging import Staging
 from workers.agent.state_fetch import StateFetch
-from workers.agent.warm_launchers import WarmLauncher, node_folder
+from workers.agent.warm_launchers import warm_launcher_for
 from workers.agent.working_dir import StorageRefused, home_of, missing, prepare
 from workers.checkpoint.catalog import clear_staged
 from workers.contract.agent_messages import AgentStatus, Link
@@ -202,8 +202,7 @@ class Supervisor:
                     self.ranks.notes += [(0, EventReason.SETTINGS_CHANGED, text) for text in self.preparation.changed_inputs.values()]
                     if self.preparation.package_conflicts:
                         self.ranks.notes.append((0, EventReason.PACKAGE_CONFLICT, self.preparation.package_conflicts))
-                if self.spec.warm and not self.spec.in_container:  # a container belongs to one job
-                    self.ranks.warm = WarmLauncher(node_folder(), base_of(self.spec.framework), self.ranks.runtime, self._cgroups)
+                self.ranks.warm = warm_launcher_for(self.spec, self.ranks.runtime, self._cgroups)
                 self._make_folders()
                 self.folders.hold()
                 self.ranks.start_launcher(work)

@@ -19,6 +19,7 @@ from pathlib import Path
 import psutil
 
 from keepstep.accelerators.vendors import NO_GPUS
+from keepstep.frameworks.registry import base_of
 from keepstep.launcher.launcher import START_SCRIPT
 from keepstep.launcher.process_tree import not_adopting
 from keepstep.launcher.warm_imports import MARK_ROOM, MARK_ROOM_BYTES
@@ -39,11 +40,12 @@ from keepstep.protocol.messages import (
 from workers.agent.rank_environment import node_environment
 from workers.agent.ray_settings import copy_parent_settings
 from workers.agent.warm_inventory import find_process, last_use, trim_launchers
+from workers.contract.group_spec import GroupSpec
 from workers.preparation.runtime import NODE_RUNTIME, Runtime
 from workers.system.background import in_thread
 from workers.system.memory_limits import LauncherCgroups
 from workers.system.private_files import make_private
-from workers.system.processes import CLUSTER_MARK, TMP
+from workers.system.processes import CLUSTER_MARK, SEPARATE_MARK, TMP
 from workers.system.unix_users import own
 
 IMPORT_S = 60.0  # no job waits for a base launcher that has imported for longer
@@ -72,7 +74,8 @@ def node_folder() -> Path:
     import ray
     from ray._private.worker import _global_node
 
-    name = "warm" if CLUSTER_MARK in os.environ else f"warm-{ray.get_runtime_context().get_node_id()[:12]}"
+    is_shared = CLUSTER_MARK in os.environ and SEPARATE_MARK not in os.environ
+    name = "warm" if is_shared else f"warm-{ray.get_runtime_context().get_node_id()[:12]}"
     if own(TMP) != TMP:
         return own(TMP) / name
     return Path(_global_node.get_session_dir_path()).resolve() / name
@@ -270,6 +273,13 @@ class WarmLauncher:
                     self._cgroups.job.add(pid)
             socket.send_fds(connection, [b"."], [link.fileno()])
             return ForkedLauncher(launcher, socket.socket(fileno=os.dup(connection.fileno())))
+
+
+def warm_launcher_for(spec: GroupSpec, runtime: Runtime, cgroups: LauncherCgroups | None) -> WarmLauncher | None:
+    """In a Ray worker, return the warm launcher that a job's launchers start from; None if they start cold."""
+    if not spec.warm or spec.in_container:  # a container belongs to one job
+        return None
+    return WarmLauncher(node_folder(), base_of(spec.framework), runtime, cgroups)
 
 
 async def _forked(connection: socket.socket) -> LauncherForked:

@@ -165,14 +165,16 @@ class Agents:
         """Poll one agent until the group closes or the node is lost. Replace the agent if its process dies."""
         while not (self.closed or self.seen[index].node_lost):
             agent = self._agents.get(index)
+            if agent is None:
+                self._missed(index, died=True)
+                await self._replace_agent(index)
+                continue
             try:
-                if agent is None:
-                    raise LookupError(f"agent {index} was never created")
                 await self._poll(index, agent)
             except TimeoutError:
                 self._missed(index, died=False)
                 await self._look_for_node(index)
-            except (ActorDiedError, OutOfMemoryError, LookupError) as error:
+            except (ActorDiedError, OutOfMemoryError) as error:
                 if isinstance(error, OutOfMemoryError):
                     self.seen[index] = replace(self.seen[index], killed_for_memory=True)
                 await self._look_for_node(index)  # first, so that a lost node is not reported as a lost agent
@@ -213,7 +215,7 @@ class Agents:
         except Exception as error:
             _log.warning("agent %s cannot be created yet: %s", index, error)
             await self._look_for_node(index)
-        await asyncio.sleep(0.05)
+            await asyncio.sleep(0.05)
 
     async def _look_for_node(self, index: int) -> None:
         """Ask Ray whether the node of a silent agent is still alive."""

@@ -31,6 +31,7 @@ MARK = "KEEPSTEP_GROUP"
 AGENT_MARK = "KEEPSTEP_AGENT_PID"  # leads from a process to its agent, which need not be an ancestor
 CLUSTER_MARK = "KEEPSTEP_CLUSTER"  # set on every process of an embedded cluster, so that all can be ended together
 JOINABLE_MARK = "KEEPSTEP_CLUSTER_JOINABLE"  # set beside it if other machines can join that cluster
+SEPARATE_MARK = "KEEPSTEP_SEPARATE_LAUNCHERS"  # for measurements: its nodes share no warm launchers, just like real machines
 SHM_ROOT = "KEEPSTEP_SHM_ROOT"  # set if a cluster has its own folder
 SHM = Path(os.environ.get(SHM_ROOT) or f"/dev/shm/keepstep-{os.geteuid()}")  # contains one folder per node of a group
 TMP_ROOT = "KEEPSTEP_TMP_ROOT"  # likewise

@@ -18,7 +18,7 @@ from orchestrator.adapters.ray.cluster_record import (
 )
 from workers.preparation import cache, engines
 from workers.system.private_files import private_file
-from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK
+from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK, SEPARATE_MARK
 
 HEALTH_TIMEOUT = "RAY_health_check_timeout_ms"  # how soon a silent machine counts as lost
 STARTER = "orchestrator.adapters.ray.local_nodes"
@@ -93,4 +93,6 @@ def _environment(state_dir: Path, cluster: Cluster) -> dict[str, str]:
     }
     if timeout := os.environ.get(HEALTH_TIMEOUT):
         own[HEALTH_TIMEOUT] = timeout
+    if os.environ.get(SEPARATE_MARK) == "1":
+        own[SEPARATE_MARK] = "1"
     return inherited | cluster.ray_variables | folder_variables(cluster) | own

@@ -71,7 +71,7 @@ class Outage:
 
 
 class RayCluster:
-    """Implements the ports Groups and Nodes with the driver that is connected now."""
+    """Implements the ports Groups, WarmUps and Nodes with the driver that is connected now."""
 
     def __init__(self, home: ClusterProvider, namespace: str, log: Path, wake: threading.Event, warm: WarmPolicy = NO_WARMING) -> None:
         """``log`` receives the driver's output. ``wake`` is set when an observed group has news or the connection is back."""
@@ -119,6 +119,12 @@ class RayCluster:
 
     def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:
         return self.call("call_exec", job_id, attempt, node, method, *args)
+
+    def warm_up(self, spec: GroupSpec, secrets: Secrets) -> str | None:
+        return self.call("warm_up", spec, secrets)  # type: ignore[no-any-return]
+
+    def end_warm_up(self, node_id: str) -> None:
+        self.call("end_warm_up", node_id)
 
     def nodes(self) -> tuple[Node, ...]:
         return self.call("nodes")  # type: ignore[no-any-return]

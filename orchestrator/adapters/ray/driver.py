@@ -19,7 +19,7 @@ from typing import Any
 
 from orchestrator import errors
 from orchestrator.adapters.ray import session
-from orchestrator.adapters.ray.driver_client import FREQUENT, LIMITS_S, MONITOR_LIMITS_S, ClusterAddress
+from orchestrator.adapters.ray.driver_client import FREQUENT, LIMITS_S, MONITOR_LIMITS_S, WARM_UP_LIMITS_S, ClusterAddress
 from orchestrator.adapters.ray.idle_workers import IdleWorkers
 from orchestrator.adapters.ray.monitors import RayMonitors
 from orchestrator.core.model import Node, NodeState
@@ -61,6 +61,7 @@ def main() -> None:
         # These import Ray, which needs the settings that ``connect`` has made.
         from orchestrator.adapters.ray.groups import RayGroups
         from orchestrator.adapters.ray.nodes import RayNodes
+        from orchestrator.adapters.ray.warm_ups import RayWarmUps
 
         activity = threading.Event()  # see IdleWorkers
         groups = RayGroups(partial(_report_news, responses, activity), cluster.namespace, here=bool(cluster.here), warm=cluster.warm)
@@ -70,6 +71,9 @@ def main() -> None:
         monitors = RayMonitors(lambda: nodes.listing, activity, here=bool(cluster.here), warm=cluster.warm)
         if cluster.warm.frameworks:
             IdleWorkers(monitors.are_wanted, activity)
+            warm_ups = RayWarmUps(cluster.namespace, cluster.warm.frameworks)
+            calls |= {name: getattr(warm_ups, name) for name in WARM_UP_LIMITS_S}
+            calls["existing"] = lambda: groups.existing(warm_ups.list_groups())
         calls |= {name: getattr(monitors, name) for name in MONITOR_LIMITS_S}
         gc.freeze()  # or each full collection would scan all modules again
         responses.send(0, True, None)

@@ -33,6 +33,7 @@ START_S = 360.0  # to import Ray and connect; a driver that cannot connect repor
 # Slightly longer than the driver's own limits, so that it can report a Ray cluster that does not respond.
 LIMITS_S = {"nodes": 8.0, "observe": 8.0, "existing": 8.0, "create": 13.0, "grant": 13.0, "end": 7.0, "remove": 45.0}
 LIMITS_S |= {"drill": 25.0, "profile": 25.0, "stacks": 25.0, "open_exec": 25.0, "call_exec": 10.0, "ask_for": 13.0, "revise": 7.0}
+WARM_UP_LIMITS_S = {"warm_up": 3800.0, "end_warm_up": 7.0}
 MONITOR_LIMITS_S = {"reports": 8.0, "clear": 65.0, "check": 4 * 3600.0, "check_pair": 900.0}  # checks: beyond what health.toml allows
 MONITOR_LIMITS_S |= {"prove_storage": 100.0}
 FREQUENT = ("nodes", "observe", "existing", "reports")  # the calls of every reconciler pass
@@ -122,7 +123,8 @@ class Driver:
 
     def call(self, name: str, *arguments: Any) -> Any:
         number, response, received = next(self._numbers), SimpleQueue[tuple[bool, Any]](), self._received
-        limit_s = SILENT_LIMIT_S if self._silent_since is not None and name in FREQUENT else (LIMITS_S | MONITOR_LIMITS_S)[name]
+        limits_s = LIMITS_S | WARM_UP_LIMITS_S | MONITOR_LIMITS_S
+        limit_s = SILENT_LIMIT_S if self._silent_since is not None and name in FREQUENT else limits_s[name]
         self._waiting[number] = response
         try:
             self._send(number, (number, name, arguments))

@@ -13,7 +13,7 @@ import contextlib
 import logging
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -122,9 +122,9 @@ class RayGroups:
             awaited[key] = (ref, seen)
         self._awaited = awaited
 
-    def existing(self) -> set[tuple[str, int]]:
-        """Return (job id, attempt) of every group that still has anything in Ray or on a node."""
-        return answer(lambda: self._existing_in_ray(may_lag=True) | _keys(f"{key}." for key in self._orphans.groups()))
+    def existing(self, spared: Collection[str] = ()) -> set[tuple[str, int]]:
+        """Return (job id, attempt) of every group that still has anything in Ray or on a node. ``spared``: see Orphans."""
+        return answer(lambda: self._existing_in_ray(may_lag=True) | _keys(f"{key}." for key in self._orphans.groups(spared)))
 
     def _existing_in_ray(self, may_lag: bool = False) -> set[tuple[str, int]]:
         """``may_lag``: new reservations may be missing. Ray lists all that it ever had, which gets too slow for each pass."""

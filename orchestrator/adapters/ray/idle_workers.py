@@ -24,6 +24,7 @@ REFILL_DELAY_S = 4.0  # the job that took the worker gets the CPU first
 WORKER_START_S = 60.0  # then we ask again
 KEEP_S = 24 * 3600  # Ray also ends the worker with this driver
 CALL_S = 2.0
+ADDING_CHECK_S = 0.5
 
 
 class Refill(NamedTuple):
@@ -83,25 +84,42 @@ class IdleWorkers:
             self._event_at = time.monotonic()
 
     def _tend(self, node: dict[str, Any]) -> Refill:
-        import ray
-        from ray._common.network_utils import build_address
-        from ray._private.grpc_utils import grpc, init_grpc_channel
-        from ray.core.generated.common_pb2 import PYTHON, WORKER
-        from ray.core.generated.node_manager_pb2 import GetNodeStatsRequest, PrestartWorkersRequest
-        from ray.core.generated.node_manager_pb2_grpc import NodeManagerServiceStub
+        return _refill_node(node, self._refills.get(node["NodeID"], Refill()))
 
-        job, known = bytes.fromhex(ray.get_runtime_context().get_job_id()), self._refills.get(node["NodeID"], Refill())
-        address = build_address(node["NodeManagerAddress"], node["NodeManagerPort"])
-        try:
-            with init_grpc_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
-                raylet = NodeManagerServiceStub(channel)
-                workers = raylet.GetNodeStats(GetNodeStatsRequest(), timeout=CALL_S).core_workers_stats
-                ours = [one for one in workers if one.worker_type == WORKER and one.job_id == job]
-                used, has_job = frozenset(one.pid for one in ours if one.num_executed_tasks), any(one.used_resources for one in ours)
-                start, known = refill(known, len(ours) - len(used), used, has_job, time.monotonic())
-                if start:
-                    request = PrestartWorkersRequest(language=PYTHON, job_id=job, keep_alive_duration_secs=KEEP_S, num_workers=1)
-                    raylet.PrestartWorkers(request, timeout=CALL_S)
-        except grpc.RpcError as error:  # the node is busy or gone
-            _log.debug("node %s gets no idle worker: %s", address, error)
-        return known
+
+def add_worker(node_id: str, cancelled: threading.Event) -> None:
+    """Wait until a node has a second unused worker, so that an actor that is not urgent leaves one for a job. Gives up in the end."""
+    import ray
+
+    node = next((node for node in ray.nodes() if node["NodeID"] == node_id), None)
+    known, deadline = Refill(due_at=0.0), time.monotonic() + WORKER_START_S
+    while node and known.due_at is not None and time.monotonic() < deadline and not cancelled.wait(ADDING_CHECK_S):
+        known = _refill_node(node, known, reserved=1)
+
+
+def _refill_node(node: dict[str, Any], known: Refill, reserved: int = 0) -> Refill:
+    """Apply ``refill`` to the unused workers beyond the ``reserved`` ones, once those exist."""
+    import ray
+    from ray._common.network_utils import build_address
+    from ray._private.grpc_utils import grpc, init_grpc_channel
+    from ray.core.generated.common_pb2 import PYTHON, WORKER
+    from ray.core.generated.node_manager_pb2 import GetNodeStatsRequest, PrestartWorkersRequest
+    from ray.core.generated.node_manager_pb2_grpc import NodeManagerServiceStub
+
+    job = bytes.fromhex(ray.get_runtime_context().get_job_id())
+    address = build_address(node["NodeManagerAddress"], node["NodeManagerPort"])
+    try:
+        with init_grpc_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
+            raylet = NodeManagerServiceStub(channel)
+            workers = raylet.GetNodeStats(GetNodeStatsRequest(), timeout=CALL_S).core_workers_stats
+            ours = [one for one in workers if one.worker_type == WORKER and one.job_id == job]
+            used, has_job = frozenset(one.pid for one in ours if one.num_executed_tasks), any(one.used_resources for one in ours)
+            if (idle := len(ours) - len(used) - reserved) < 0:
+                return known
+            start, known = refill(known, idle, used, has_job, time.monotonic())
+            if start:
+                request = PrestartWorkersRequest(language=PYTHON, job_id=job, keep_alive_duration_secs=KEEP_S, num_workers=1)
+                raylet.PrestartWorkers(request, timeout=CALL_S)
+    except grpc.RpcError as error:  # the node is busy or gone
+        _log.debug("node %s gets no idle worker: %s", address, error)
+    return known

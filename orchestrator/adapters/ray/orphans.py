@@ -6,6 +6,7 @@ If a node's raylet and agent die together, nothing cleans up there. KeepStep sea
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
 from concurrent.futures import Future
 
 from workers.system.background import start_thread
@@ -29,8 +30,10 @@ class Orphans:
         self._searches: list[Future[set[str]]] = []
         self._next_check = 0.0
 
-    def groups(self) -> set[str]:
-        """Return the groups (``<job>.<attempt>``) with known orphans. Starts searches that are due, without waiting for them."""
+    def groups(self, spared: Collection[str]) -> set[str]:
+        """Return the groups (``<job>.<attempt>``) with known orphans. Starts searches that are due, without waiting for them.
+
+        ``spared``: those of warm-ups, which no database knows."""
         for search in [search for search in self._searches if search.done()]:
             self._searches.remove(search)
             if search.exception() is None:  # else the node has left
@@ -38,6 +41,7 @@ class Orphans:
         if time.monotonic() >= self._next_check:
             self._next_check = time.monotonic() + NODE_CHECK_INTERVAL_S
             self._start_searches()
+        self._found.difference_update(spared)
         return set(self._found)
 
     def removed(self, key: str) -> None:

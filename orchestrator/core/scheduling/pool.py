@@ -87,16 +87,19 @@ class Pool:
         among: Mask | None = None,
         preferred: Collection[str] = (),
         machines: Collection[str] = (),
+        warm: Collection[str] = (),
     ) -> list[str] | None:
         """Reserve room on ``count`` nodes of one domain and return their ids, or None if too few have room.
 
         Prefers the nodes with the least room left (best fit), then lower ids. Chooses ``avoided`` nodes last. Prefers a domain that also
         has room for ``spares``. ``among``: from ``with_room``. ``preferred`` nodes come before the best fit, and so does spreading the job
-        over machines. ``machines``: the name of each node that it already has."""
+        over machines. ``machines``: the name of each node that it already has. ``warm`` nodes beat only the best fit."""
         fitting = self.with_room(need) if among is None else among
         first: list[Mask | Numbers] = [~self.mask(preferred)] if preferred else []
+        cold = [~self.mask(warm)] if warm else []
         if self._has_siblings:
-            first.append(self._count_siblings(fitting, np.vstack([self.mask(avoided), *first, self._free]), machines))
+            first.append(self._count_siblings(fitting, np.vstack([self.mask(avoided), *first, *cold, self._free]), machines))
+        first += cold
         by = np.vstack([*first, self._free], dtype=np.float64) if first else None
         for selector in need.selector.choices():
             if self.most(fitting, selector) >= count:

@@ -86,7 +86,7 @@ def _run_scheduler(
     known = {job_id: one.holder for job_id, one in resting.steady.items()}
     holders = [known.get(job.id) or holder(job, attempt, world, nodes, now) for job, attempt in running]
     types = {node.id: node.gpu_type or "" for node in nodes.values() if node.gpus}
-    decided = schedule(requests + growing, holders, pool, types, world.rules, now)
+    decided = schedule(requests + growing, holders, pool, types, world.rules, now, world.warm_nodes)
     answers = explain(decided, jobs, pending)
     ending = [pair for pair, one in zip(running, holders, strict=True) if one.ends_at < math.inf]
     answers |= _estimate(answers, decided, jobs, ending, now)

@@ -33,6 +33,7 @@ MOST_STARTS = 500
 MOST_SEATS = 10_000  # that the searches for victims look at
 SEARCH_SEATS = 50  # what a search costs besides its seats
 _COMMON = [one.name for one in fields(Contender)]
+Warm = Mapping[str, Sequence[str]]  # see ``World.warm_nodes``
 
 
 class Obstacle(Enum):
@@ -58,14 +59,21 @@ class Schedule:
 
 
 def schedule(
-    requests: Sequence[Request], holders: Sequence[Holder], pool: Pool, types: Mapping[str, str], rules: Rules, now: float
+    requests: Sequence[Request],
+    holders: Sequence[Holder],
+    pool: Pool,
+    types: Mapping[str, str],
+    rules: Rules,
+    now: float,
+    warm: Warm | None = None,
 ) -> Schedule:
     """Decide about all requests. Changes ``pool``. ``types``: the GPU type of each node that has GPUs, also if it takes no jobs."""
-    return _Pass(holders, pool, types, rules, now).run(requests)
+    return _Pass(holders, pool, types, rules, now, warm or {}).run(requests)
 
 
 class _Pass:
-    def __init__(self, holders: Sequence[Holder], pool: Pool, types: Mapping[str, str], rules: Rules, now: float) -> None:
+    def __init__(self, holders: Sequence[Holder], pool: Pool, types: Mapping[str, str], rules: Rules, now: float, warm: Warm) -> None:
+        self._warm = warm
         self.pool, self.rules, self.now = pool, rules, now
         self.holders = {holder.id: holder for holder in holders if not holder.leaving}
         for holder in holders:
@@ -228,7 +236,8 @@ class _Pass:
         count = min(bid.nodes, self.pool.most(among, bid.need.selector))
         if count < request.fewest:
             return False
-        nodes = self.pool.take(bid.need, count, request.avoided, request.spares, among, request.preferred, request.machines) or []
+        warm = self._warm.get(request.id, ())
+        nodes = self.pool.take(bid.need, count, request.avoided, request.spares, among, request.preferred, request.machines, warm) or []
         self.result.placed[request.id] = nodes
         self._count(request, tuple(nodes))
         return True

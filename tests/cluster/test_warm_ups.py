@@ -1,0 +1,55 @@
+"""A free node holds a job's imports before it has to take over. These nodes share no warm launchers."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.cluster.conftest import SCRIPTS, Server, agent_of, running_for_users, wait_for
+from tests.cluster.moving import assert_replaced, finish
+from tests.users import needs_root
+from workers.system import memory_limits
+from workers.system.processes import SHARED
+
+pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive, needs_root]
+
+
+def has_libraries(server: Server, node: str) -> bool:
+    launchers = (server.get(f"/nodes/{node}")["usage"] or {}).get("warm_launchers", ())
+    return any(launcher["ready"] and "accelerate" in launcher["libraries"] for launcher in launchers)
+
+
+def list_leftovers(server: Server) -> list[object]:
+    folders = SHARED.glob(f"*{server.cluster_id()}*/job-warm*")
+    return [*folders, *(mark for mark in memory_limits.existing() if mark.startswith("job-warm"))]
+
+
+def test_a_free_node_takes_over_without_an_import(tmp_path: Path) -> None:
+    with running_for_users(tmp_path, nodes=3, KEEPSTEP_SEPARATE_LAUNCHERS="1") as server:
+        server.add_submitter("ann", "*")
+        script = "import accelerate\n" + (SCRIPTS / "moves.py").read_text()
+        job = server.submit({"train.py": script}, checkpoint={"snapshot_every_steps": 1}, secrets={"LOGIN": "not-for-imports"})
+        job.wait_step(5, 180)
+        used = [rank["node_id"] for rank in job.items("ranks")]
+        (free,) = (node["name"] for node in server.get("/nodes")["items"] if node["id"] not in used)
+        server.post(f"/nodes/{free}/check", {"reason": "it starts the monitor"}).raise_for_status()
+        wait_for("the free node is warm", lambda: has_libraries(server, free), 180)
+        wait_for("the warm-up has cleaned up", lambda: not list_leftovers(server))
+
+        before, rank = set(psutil.pids()), psutil.Process(job.pid(1))
+        old = {psutil.Process(job.pid(number)).parents()[2] for number in (0, 1)}
+        raylet = agent_of(rank.pid).parent()
+        for process in (raylet, *raylet.children(recursive=True), rank):
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+        assert_replaced(job, 1, used[1])
+        warm = psutil.Process(job.pid(1)).parents()[2]
+        assert len({warm, *old}) == 3
+        assert {warm.pid, agent_of(job.pid(1)).pid} <= before
+        assert warm.uids() == psutil.Process(job.pid(1)).uids() != os.getresuid()
+        assert "ColdStart" not in job.reasons()
+        finish(job)

@@ -1,0 +1,102 @@
+"""Gets a free node ready to take over a job: it builds the runtime and starts a launcher, as an agent would, but no rank.
+
+Only the node's cache and its warm launchers stay. A temporary folder stands in for the job's own, which is only read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import psutil
+
+from keepstep.accelerators.vendors import NVIDIA, node_vendor
+from keepstep.launcher.warm_rules import ROOMY_MEMORY_PERCENT
+from keepstep.rank.mask import Mask
+from keepstep.snapshot.room import cgroup_percent
+from workers.agent.isolation import isolate
+from workers.agent.network_interface import interface_of
+from workers.agent.rank_environment import node_environment
+from workers.agent.ranks import Ranks
+from workers.agent.ray_settings import copy_parent_settings
+from workers.agent.warm_launchers import warm_launcher_for
+from workers.checkpoint.storage import open_folder, read_small
+from workers.contract.group_spec import GroupSpec, check_schema
+from workers.contract.secrets import Secrets
+from workers.preparation.bundle import unpack
+from workers.preparation.context import CannotPrepare, Preparation
+from workers.preparation.node import prepare_node
+from workers.system.processes import MARK, SHM, make_folders, node_mark, temporary_folder
+from workers.system.sweeper import sweep_at_exit
+from workers.system.unix_users import own
+
+PROBLEM_CHARACTERS = 500
+
+
+class NodeWarmUp:
+    """The Ray actor. It serves one call, because it may give up root. The end of its process removes all that it has started."""
+
+    def run(self, spec: GroupSpec, secrets: Secrets, owner: str) -> str | None:
+        """Return why the node is not warm; None if it is. ``spec``: the job's, with an id of its own and only this node."""
+        try:
+            asyncio.run(_warm_up(spec, secrets, node_mark(spec.key, 0, owner)))
+        except Exception as error:  # storage libraries raise many types
+            return Mask(secrets.values.values()).text(f"{type(error).__name__}: {error}")[:PROBLEM_CHARACTERS]
+        return None
+
+
+async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
+    from ray.util import get_node_ip_address
+
+    check_schema(spec)
+    if max(psutil.virtual_memory().percent, cgroup_percent()) >= ROOMY_MEMORY_PERCENT:
+        raise CannotPrepare(f"over {ROOMY_MEMORY_PERCENT} % of its memory is in use")
+    copy_parent_settings()
+    sweep_at_exit(spec.key)
+    user = spec.unix_user and replace(spec.unix_user, gets_folder=False, earlier_folders=())
+    spec = replace(spec, unix_user=user, inputs=(), parent_url=None)
+    isolation = isolate(spec, mark)
+    if isolation.problem:
+        raise CannotPrepare(isolation.problem)
+    _show_first_gpus(spec.resources.gpus_per_node)
+    make_folders(mark)
+    tmp = temporary_folder(mark)
+    home = tmp / "job"
+    _copy_job(spec, home)
+    spec, changed = replace(spec, storage_url=str(home)), asyncio.Event()
+    ranks = Ranks(spec, mark, 0, own(SHM) / mark, tmp, home, changed.set, interface_of(get_node_ip_address()), secrets)
+    env = node_environment(os.environ) | {MARK: mark, "TMPDIR": str(tmp)}
+    ranks.runtime = prepare_node(Preparation(spec, spec.nodes[0].label, tmp, env, ranks.secrets.values, lambda: None), is_first=False)
+    ranks.warm = warm_launcher_for(spec, ranks.runtime, isolation.cgroups)
+    if ranks.warm is None:
+        return
+    ranks.start_launcher(home / "work")
+    while ranks.launcher_lives and not (ranks.ready or ranks.problem):
+        await changed.wait()
+        changed.clear()
+    if not ranks.ready:
+        raise CannotPrepare(ranks.problem or "its launcher exited")
+
+
+def _show_first_gpus(count: int) -> None:
+    """List the GPUs that an agent would get on a free node, because imports may read that variable."""
+    if count:
+        name = (node_vendor() or NVIDIA).visible
+        of_node = os.environ[name].split(",") if os.environ.get(name) else [str(number) for number in range(count)]
+        os.environ[name] = ",".join(of_node[:count])
+
+
+def _copy_job(spec: GroupSpec, home: Path) -> None:
+    """Fill ``home`` with the job's code, and with the versions that its first node has chosen."""
+    (home / "work").mkdir(parents=True)
+    unpack(spec.bundle_url, home / "work")
+    if spec.runtime is None:
+        return
+    from workers.preparation import lock, pulling, resolving  # most jobs need none of their imports
+
+    for name in (lock.NAME, pulling.PIN) if spec.in_container else (lock.NAME,):
+        (home / name).write_bytes(read_small(open_folder(spec.storage_url), name, resolving.LARGEST_LOCK))
+    if outside := lock.outside_folders(lock.Lock.parse((home / lock.NAME).read_text())):
+        raise CannotPrepare(f"{outside[0]} comes from a folder outside of the job's code, so only the job itself can build it")

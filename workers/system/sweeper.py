@@ -1,0 +1,23 @@
+"""A program that cleans up after the process that has started it, even if that process gives up root and is then killed."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from workers.system.processes import sweep
+
+
+def sweep_at_exit(key: str) -> None:
+    """Remove the processes, folders and cgroups of the group ``key`` when this process ends. Raises OSError, SubprocessError."""
+    theirs, _ = os.pipe()  # our end stays open
+    try:
+        subprocess.run([sys.executable, "-P", "-m", __name__, key], stdin=theirs, cwd="/", start_new_session=True, check=True)
+    finally:
+        os.close(theirs)
+
+
+if __name__ == "__main__" and os.fork() == 0:  # Ray ends the children of a worker with it
+    sys.stdin.buffer.read()
+    sweep(sys.argv[1])
