@@ -56,6 +56,8 @@ class Background:
 
     def steady(self, parts: dict[str, Any], shape_changes: int) -> Owned | None:
         """Return the tensors that a thread may copy; None if this snapshot must block. Call it after ``land``."""
+        if os.getpid() != self._process:  # a fork has neither the thread nor the gate
+            return None
         self._examine(counts=False)
         if self._updates is None or self._threshold is None or self.problem or self._sized_for == shape_changes:
             return None

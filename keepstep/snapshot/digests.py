@@ -10,6 +10,8 @@ from keepstep.snapshot.copying import host_bytes
 from keepstep.snapshot.fingerprint import fingerprints
 from keepstep.snapshot.tree import is_torch, spec_of
 
+FREED = "the array's memory was freed"
+
 
 def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], int]:
     """Return (a digest by path, how many were taken on a device). Raises StateError for an array that no snapshot can hold."""
@@ -25,9 +27,11 @@ def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], in
 def _digest_on_host(array: Any) -> int:
     import numpy as np
 
+    if is_torch(array) and not array.untyped_storage().nbytes():  # a view with an offset still has an address
+        raise ValueError(FREED)
     if is_torch(array) and (data := host_bytes(array)):
         return digest_bytes(data)
     dense = array.detach().cpu().resolve_neg().contiguous() if is_torch(array) else np.ascontiguousarray(array)
     if not (data := host_bytes(dense)):
-        raise ValueError("the array's memory was freed")
+        raise ValueError(FREED)
     return digest_bytes(data)

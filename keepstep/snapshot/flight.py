@@ -64,7 +64,7 @@ class Flight:
         self._arrays, draft.arrays = steady.with_clones(draft.arrays), []
         self.download = SideDownload(draft.devices) if draft.devices else None
         self.changed: str | None = None
-        self.error: Exception | None = None
+        self.error: BaseException | None = None
         self.stall_s = self.backlog_s = 0.0
         self._released, self._closed, self._abandoned = threading.Event(), threading.Event(), threading.Event()
         self._arrived_at = 0.0
@@ -121,15 +121,15 @@ class Flight:
     # -- the thread
 
     def _run(self, steady: Steady, trainer: int) -> None:
-        time.sleep(HEAD_START_S)
-        delayed_s, used_s = _waited_for_a_core(trainer), time.thread_time()
         try:
+            time.sleep(HEAD_START_S)
+            delayed_s, used_s = _waited_for_a_core(trainer), time.thread_time()
             with sys.modules["torch"].no_grad():
                 is_whole = self._copy(steady)
             self.stall_s += min(_waited_for_a_core(trainer) - delayed_s, time.thread_time() - used_s)
             if is_whole and self.changed is None:
                 self._commit()
-        except Exception as error:  # the training thread reports it
+        except BaseException as error:  # the training thread reports it, and would otherwise wait for ever
             self.error = error.with_traceback(None)
         finally:
             self._arrays, self._steady = [], None

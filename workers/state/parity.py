@@ -76,7 +76,7 @@ class Parity:
         if not (restored and self._files and is_idle and before._shape == self._shape):
             drop_parity(self._shm, lambda head: head.step <= restored)
             return
-        self._files = [[copy.copy(file) for file in pair] for pair in before._files]
+        self._files = [[copy.copy(file) for file in pair] for pair in before._files]  # an old round may still call ``free_removed``
         for path, _, head in parity_files(self._shm):
             if head and head.step > restored:
                 with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 import weakref
@@ -17,7 +18,9 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
+from keepstep.rank.snapshots import Snapshots
 from keepstep.run import Run
+from keepstep.snapshot.slots import holdings
 from tests.keepstep.frameworks.torch_runs import torch_run
 
 BATCH = torch.ones(2, 8)
@@ -156,3 +159,36 @@ def test_a_mode_that_inspects_tensors_gets_none_that_reaches_into_other_memory(r
         run.step()
     assert run._session.snapshots.background.flight
     assert max(sizes) <= model.weight.numel()
+
+
+def take_first_snapshot(run: Run) -> Snapshots:
+    model = Scaled(8, 8)
+    run.restore(model=model, optimizer=torch.optim.SGD(model.parameters()))
+    run.step()
+    assert run._session.snapshots.background.flight
+    run._session.snapshots.land()
+    return run._session.snapshots
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_a_fork_does_not_leave_its_snapshots_to_the_thread_of_its_parent(run: Run, shm: Path) -> None:
+    take_first_snapshot(run)
+    if (child := os.fork()) == 0:
+        try:
+            torch.set_num_threads(1)  # OpenMP does not survive a fork
+            run.step()
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+    assert max(one.step for one in holdings(shm, [0], verify=True) if one.valid) == 2
+
+
+def test_a_flight_ends_whatever_it_raises(run: Run) -> None:
+    snapshots = take_first_snapshot(run)
+    background, writer, parts = snapshots.background, snapshots.writer, run._session.stage.parts
+    assert writer is not None
+    assert (owned := background.steady(parts, writer.shape_changes))
+    assert (draft := writer.draft(2, parts["model"].state_dict(), {}, pin=False))
+    assert background.start(draft, owned, commit=sys.exit)
+    background.land()
+    assert "SystemExit" in str(background.problem)

@@ -60,3 +60,11 @@ def test_only_samples_of_shared_arrays_count(tmp_path: Path, forged: bytes) -> N
         sample = pack_sample({path: Reading(Kind.WEIGHT, values) for path, values in (shared | own).items()})
         write_sketch(tmp_path, rank, 0, SketchFile(SketchHeader(5, 6, 0, 4, 1.0, None), forged if rank == 3 else sample * 2))
     assert [(digest.step, ranks) for digest, ranks in ReplicaSamples(tmp_path, range(4)).digests] == [(5, (0, 1)), (5, (2,))]
+
+
+@pytest.mark.parametrize("part", [slice(None), slice(10, None), slice(10, None, 2)])
+def test_a_view_of_freed_memory_is_not_read(part: slice) -> None:
+    view = torch.ones(100)[part]
+    view.untyped_storage().resize_(0)
+    with pytest.raises(ValueError, match="freed"):
+        digest_arrays([("view", view)])
