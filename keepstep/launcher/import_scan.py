@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import accumulate
@@ -34,6 +35,12 @@ class ImportScan:
         self._folders = folders
         self._with_optional = with_optional
         self._seen: set[Path] = set()
+        self._texts: list[bytes] = []
+
+    def find_quoted_names(self, program: Program) -> set[str]:
+        """Return the names that the program has in quotes, such as those of the variables that it reads."""
+        list(self.read_program(program))
+        return {name.decode() for text in self._texts for name in re.findall(rb"""["'](\w+)["']""", text)}
 
     def read_program(self, program: Program) -> Iterator[Act]:
         """Yield the program's acts in order. Those of its own modules come at the point of their import."""
@@ -57,6 +64,7 @@ class ImportScan:
         yield from self._read_source(source, path, in_blocks)
 
     def _read_source(self, source: str | bytes, path: Path | None, in_blocks: bool) -> Iterator[Act]:
+        self._texts.append(source.encode(errors="replace") if isinstance(source, str) else source)
         try:
             nodes = parse_acts(source, in_blocks)
         except (SyntaxError, ValueError, RecursionError):  # the job reports that, or has a newer Python

@@ -96,8 +96,8 @@ def recording_reads() -> Iterator[dict[str, set[str]]]:
 
 
 def find_path_holders(cwd: str, tmp: str) -> Iterator[tuple[object, list[Any]]]:
-    """Yield each object that refers to paths below these folders, with those paths."""
-    objects, folders, seen = gc.get_objects(), (cwd, tmp), set()
+    """Yield each object that refers to paths below these folders, with those paths. They may be part of a text, such as a URL."""
+    objects, seen = gc.get_objects(), set()
     whole_paths = [one for one in objects if type(one) is PosixPath]
     skipped = set(map(id, (*whole_paths, *gc.get_referents(*whole_paths))))  # we replace such a path, not its parts
     while batch := objects[-_BATCH:]:
@@ -106,7 +106,7 @@ def find_path_holders(cwd: str, tmp: str) -> Iterator[tuple[object, list[Any]]]:
         for one in gc.get_referents(*batch):
             kind = type(one)
             if kind is str or kind is PosixPath:
-                if str(one).startswith(folders):
+                if cwd in (text := str(one)) or tmp in text:
                     found.add(id(one))
             elif (kind is tuple or kind is dict) and not gc.is_tracked(one) and id(one) not in seen:
                 seen.add(id(one))

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import importlib
 import os
 import re
 import sys
+from collections.abc import Mapping
 from hashlib import blake2b
+from itertools import islice
 from pathlib import Path, PosixPath
 from typing import Any
 
@@ -15,6 +18,8 @@ from keepstep.launcher.side_effects import find_path_holders
 
 SETTINGS_FILES = (".env*", "*rc")  # imports look for such files in the current folder, for example matplotlibrc
 PACKAGE_FILES = ("*-info", "*.pth", "*customize", "*customize.py")  # in a folder of the module path
+MODULE_FILES = ("*.py", "*.so", "*/__init__.py")  # libraries remember which optional modules exist
+SETTINGS_BYTES, MOST_SETTINGS = 2**16, 100  # that we compare of a file, and of a folder
 
 
 class RememberedPaths:
@@ -37,7 +42,7 @@ class RememberedPaths:
             items = enumerate(container) if isinstance(container, list) else container.items() if isinstance(container, dict) else ()
             found = [(container, key, value) for key, value in items if type(value) in (str, PosixPath) and value in paths]
             self.places += found
-            if len(found) < len(paths) and any(is_below(str(path), cwd) for path in paths if id(path) not in harmless):
+            if len(found) < len(paths) and any(cwd in str(path) for path in paths if id(path) not in harmless):
                 self.is_movable = False
         self.cwd, self.tmp = cwd, tmp
         self._targets = {cwd: cwd, tmp: tmp}
@@ -53,7 +58,7 @@ class RememberedPaths:
 
     def translate(self, text: str) -> str:
         """Return ``text`` with the folders of the last ``move``."""
-        return re.sub(f"({re.escape(self.tmp)}|{re.escape(self.cwd)})(?![^/:])", lambda match: self._targets[match[0]], text)
+        return re.sub(rf"({re.escape(self.tmp)}|{re.escape(self.cwd)})(?![\w.-])", lambda match: self._targets[match[0]], text)
 
 
 def is_below(path: str, folder: str) -> bool:
@@ -69,4 +74,26 @@ def describe_current_folder() -> set[str]:
     """Return what an import may find in the current folder, without that folder's name. Raises OSError."""
     files = [file for pattern in SETTINGS_FILES for file in Path().glob(pattern) if file.is_file()]
     own_path = [os.path.relpath(folder) for folder in sys.path if is_below(str(folder), os.getcwd())]
-    return {f"{file} {blake2b(file.read_bytes()).hexdigest()}" for file in files} | list_packages(own_path)
+    modules = {str(file) for folder in own_path for pattern in MODULE_FILES for file in Path(folder).glob(pattern)}
+    return set(map(_describe_file, files)) | list_packages(own_path) | modules
+
+
+def describe_relative_paths(env: Mapping[str, str]) -> dict[str, str]:
+    """Return what each variable leads to if it is a relative path, which may be something else in another job's folder."""
+    found = {}
+    for name, value in env.items():
+        if not value or os.path.isabs(value):
+            continue
+        if not is_below(target := os.path.realpath(value), os.getcwd()):
+            found[name] = target
+            continue
+        with contextlib.suppress(OSError):
+            paths = islice(Path(value).iterdir(), MOST_SETTINGS) if os.path.isdir(value) else [Path(value)]
+            if files := sorted(filter(os.path.isfile, paths)):
+                found[name] = " ".join(map(_describe_file, files))
+    return found
+
+
+def _describe_file(file: Path) -> str:
+    with open(file, "rb") as opened:
+        return f"{file} {file.stat().st_size} {blake2b(opened.read(SETTINGS_BYTES)).hexdigest()}"

@@ -18,13 +18,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from keepstep.frameworks.registry import FRAMEWORKS
-from keepstep.launcher.import_scan import parse_acts
+from keepstep.launcher.cold_start import own_folders
+from keepstep.launcher.import_scan import ImportScan, parse_acts
 from keepstep.launcher.launch_settings import apply_launch
 from keepstep.launcher.launcher import find_cold_reason, load_libraries, preload, program_of, wanted_libraries
 from keepstep.launcher.libraries import KNOWN, NOT_INHERITED, READS
 from keepstep.launcher.side_effects import argv_variables, recording_reads
-from keepstep.launcher.warm_folders import RememberedPaths, describe_current_folder, is_below, list_packages
-from keepstep.launcher.warm_rules import MAY_DIFFER, THREADS, differences, refusal
+from keepstep.launcher.warm_folders import RememberedPaths, describe_current_folder, describe_relative_paths, is_below, list_packages
+from keepstep.launcher.warm_rules import MAY_DIFFER, THREADS, differences, passed_as_arguments, refusal
 from keepstep.protocol.messages import LauncherConfig, Ready
 
 # /proc/<pid>/environ shows the memory that held the environment at the last exec. This variable reserves room there for a job's marks.
@@ -52,6 +53,8 @@ class JobInputs:
     arguments: dict[str, str]
     secrets: set[str]
     folder: set[str]
+    relative_paths: dict[str, str]
+    command: list[str]
 
 
 class WarmImports:
@@ -94,15 +97,19 @@ class WarmImports:
             raise Refused(problem)
         program, libraries = program_of(config), wanted_libraries(config, self._frameworks)
         arguments = argv_variables(program.argv if program and libraries else [])
-        return JobInputs(libraries, dict(os.environ), arguments, set(config.secrets), describe_current_folder())
+        folder, relative_paths = describe_current_folder(), describe_relative_paths(os.environ)
+        return JobInputs(libraries, dict(os.environ), arguments, set(config.secrets), folder, relative_paths, config.command)
 
     def seal(self, tmp: str) -> None:
         """Record the files and paths that the imports depend on."""
         self._paths = paths = RememberedPaths(os.getcwd(), tmp)
         records = (self._environment, self._exports, *((self.first_job.environment, self._library_exports) if self.first_job else ()))
         paths.places = [place for place in paths.places if not any(place[0] is record for record in records)]
-        if self.first_job and (_has_own_site_hook() or any(key == _TRACER for _, key, _ in paths.places)):
-            self.read |= {name for name in self.first_job.environment if not name.startswith("KEEPSTEP_")}  # we cannot see these reads
+        names = self.first_job.environment.keys() if self.first_job else set()
+        if any(key == _TRACER for _, key, _ in paths.places):  # a library keeps a copy of the variables
+            self.read |= names
+        if names and (hook := _read_own_site_hook()) is not None:
+            self.read |= {name for name in names if not name.startswith("KEEPSTEP_") or name in hook}
         libraries = _libraries()
         loaded = {getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())} | libraries
         files = [file for file in loaded if isinstance(file, str) and os.path.isabs(file) and not is_below(file, tmp)]
@@ -126,26 +133,30 @@ class WarmImports:
         depends_on_code = any(not reason.endswith(NOT_INHERITED) for reason in self.ready.left_to_ranks.values())
         if os.getcwd() != self._paths.cwd and (self.holds_job_files or depends_on_code or not self._paths.is_movable):
             raise Refused("the imports depend on the folder of another job")
-        self._compare_variables(env, self._environment)
-        self._compare_inputs(self._read_inputs(config), self.first_job)
+        of_script = _names_in_script(config) | passed_as_arguments(env, self._environment, config.command, self.first_job.command)
+        self._compare_variables(env, self._environment, of_script)
+        self._compare_inputs(self._read_inputs(config), self.first_job, of_script)
         self._export(self._library_exports)
         if find_cold_reason(config) != self.ready.cold:
             raise Refused("the script would notice the imports of another job")
         for folder in self._made_folders:
             os.makedirs(folder, exist_ok=True)
 
-    def _compare_inputs(self, job: JobInputs, first: JobInputs) -> None:
+    def _compare_inputs(self, job: JobInputs, first: JobInputs, of_script: set[str]) -> None:
         if (job.libraries, job.secrets, job.folder) != (first.libraries, first.secrets, first.folder):
             raise Refused("the job has other imports, secrets or settings files")
         if any(name in self.read for name, _ in job.arguments.items() ^ first.arguments.items()):
             raise Refused("an import has read other arguments")
+        leads_elsewhere = {name for name, _ in job.relative_paths.items() ^ first.relative_paths.items()} & self.read
+        if leads_elsewhere and os.getcwd() != self._paths.cwd:
+            raise Refused(f"{min(leads_elsewhere)} has led the imports to other files")
         exported = {name: job.environment[name] for name in self._exports if name in job.environment}
-        self._compare_variables(job.environment, first.environment | exported)  # now with the settings of `accelerate launch`
+        self._compare_variables(job.environment, first.environment | exported, of_script)  # now with the settings of `accelerate launch`
 
-    def _compare_variables(self, job: Mapping[str, str], first: dict[str, str]) -> None:
+    def _compare_variables(self, job: Mapping[str, str], first: dict[str, str], of_script: set[str]) -> None:
         if "PYTHONPATH" in first:  # ``sys.path`` has moved too
             first = first | {"PYTHONPATH": self._paths.translate(first["PYTHONPATH"])}
-        if names := differences(job, first, self.read):
+        if names := differences(job, first, self.read, of_script):
             raise Refused(f"the imports have seen another {', '.join(names[:5])}")
 
     def enter(self, env: Mapping[str, str], cwd: str) -> None:
@@ -190,6 +201,11 @@ class WarmImports:
             pkgutil.resolve_name(after_fork)()
 
 
+def _names_in_script(config: LauncherConfig) -> set[str]:
+    program = program_of(config)
+    return set() if program is None else ImportScan(own_folders(program, os.environ)).find_quoted_names(program)
+
+
 @contextlib.contextmanager
 def _recording_exports() -> Iterator[dict[str, str | None]]:
     """Yield a dict that gets the variables that the block changes. None: it has removed that one."""
@@ -207,10 +223,11 @@ def initial_environment() -> dict[str, str]:
     return dict(entry.split("=", 1) for entry in entries if "=" in entry)
 
 
-def _has_own_site_hook() -> bool:
-    """Return whether PYTHONPATH has brought code that ran before we could watch it."""
+def _read_own_site_hook() -> str | None:
+    """Return the code that PYTHONPATH has brought, and that ran before we could watch it."""
     file = getattr(sys.modules.get("sitecustomize"), "__file__", None) or ""
-    return any(is_below(file, os.path.abspath(folder)) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    is_own = any(is_below(file, os.path.abspath(folder)) for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    return Path(file).read_text(errors="replace") if is_own else None
 
 
 def _locate_proc_environment() -> int:

@@ -44,14 +44,21 @@ def refusal(job: Mapping[str, str], warm: Mapping[str, str], read: Collection[st
     return None
 
 
-def differences(job: Mapping[str, str], first: Mapping[str, str], read: Collection[str]) -> list[str]:
+def differences(job: Mapping[str, str], first: Mapping[str, str], read: Collection[str], of_script: Collection[str]) -> list[str]:
     """Return the variables that keep a job from using what was imported for the ``first`` job.
 
-    A variable that only one of them has counts even if we saw no read. GPUs and threads count too, because libraries remember them."""
+    We do not see what native code or a subprocess reads. So only our own variables and the values of those ``of_script`` may differ.
+    GPUs and threads count too, because libraries remember them."""
     different = {name for name, _ in job.items() ^ first.items()} - {"TMPDIR"}
-    one_sided = {name for name in job.keys() ^ first.keys() if not name.startswith("KEEPSTEP_")}
+    explained = {name for name in different if name.startswith("KEEPSTEP_")} | (job.keys() & first.keys() & set(of_script))
     unseen = (*READ_EARLY, *READ_BY_LIBRARIES, OPTIONAL_PATCHES_VARIABLE)
-    return sorted(name for name in different if name in read or name in one_sided or name.startswith(unseen))
+    return sorted(name for name in different if name in read or name not in explained or name.startswith(unseen))
+
+
+def passed_as_arguments(job: Mapping[str, str], first: Mapping[str, str], command: Sequence[str], first_command: Sequence[str]) -> set[str]:
+    """Return the variables that change together with an argument, as LR does in a sweep with ``--lr $LR``."""
+    changed = [(old, new) for old, new in zip(first_command, command, strict=False) if old != new]
+    return {name for name in job.keys() & first.keys() for old, new in changed if old.replace(first[name], job[name]) == new}
 
 
 def import_environment(job: Mapping[str, str], tmp: str) -> dict[str, str]:

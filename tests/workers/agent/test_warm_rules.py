@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.launcher.warm_rules import JOB_MARKS, WarmState, refusal, to_end, to_start
+from keepstep.launcher.warm_rules import JOB_MARKS, WarmState, passed_as_arguments, refusal, to_end, to_start
 from tests.workers.make import spec
 from workers.agent.rank_environment import launcher_environment, node_environment
 from workers.system.processes import AGENT_MARK, MARK
@@ -59,6 +59,11 @@ def test_which_launchers_are_ended(wanted: list[str], importing_s: int, memory: 
 def test_the_launchers_that_were_used_last_fill_the_budget(machine_gib: int, ended: list[int]) -> None:
     running = [WarmState("jax", used_at, 2**30, importing_s=used_at == 0) for used_at in range(6)]
     assert [one.used_at for one in to_end(running, ["jax"], machine_gib * 2**30, 50)] == ended
+
+
+def test_only_a_variable_that_changes_with_an_argument_is_for_the_script() -> None:
+    job, first = {"LR": "0.2", "BATCH": "8", "MODE": "1"}, {"LR": "0.1", "BATCH": "4", "MODE": "0"}
+    assert passed_as_arguments(job, first, ["--lr=0.2", "8", "0", "1"], ["--lr=0.1", "4", "0", "1"]) == {"LR", "BATCH"}
 
 
 def test_a_warm_launcher_drops_the_marks_that_agents_set() -> None:

@@ -212,13 +212,14 @@ LIBRARY = """
 import os, pathlib, sys, tempfile
 importer, setting, verbose = os.getpid(), os.getenv("SETTING"), "--verbose" in sys.argv
 paths = [os.path.abspath("a"), {"b": os.path.abspath("b")}, pathlib.Path.cwd() / "c"]
-scratch = tempfile.mkdtemp()
+scratch, url = tempfile.mkdtemp(), f"sqlite:///{os.getcwd()}/runs.db"
 os.environ["EXPORTED"] = os.getcwd()
 """
 USES_LIBRARY = """
 import json, os, peft, tempfile
-here = os.getcwd()
+here, rate = os.getcwd(), os.getenv("LR")
 assert [peft.paths[0], peft.paths[1]["b"], str(peft.paths[2])] == [f"{here}/{name}" for name in "abc"]
+assert peft.url == f"sqlite:///{here}/runs.db"
 assert os.path.isdir(peft.scratch) and peft.scratch.startswith(tempfile.gettempdir())
 assert (os.environ["EXPORTED"], peft.setting) == (here, os.getenv("SETTING"))
 print(json.dumps([peft.importer, "first-value" in f"{os.environ} {open('/proc/self/environ').read()}"]))
@@ -239,7 +240,7 @@ def library(tmp_path: Path, package: Path) -> Path:
 
 def run_member(home: Path, warm: WarmLauncher, script: str = USES_LIBRARY, file: str = "notes.txt", **changes: Any) -> tuple[int, bool]:
     """Run a job in a new folder. Return the pid that has imported its library, and whether it sees the first job's variable."""
-    (home := home / os.urandom(4).hex()).joinpath("work").mkdir(parents=True)
+    (home := home / os.urandom(4).hex()).joinpath("work", file).parent.mkdir(parents=True)
     (home / "work" / file).touch()
     return tuple(run(home, warm, script, **{"framework": "pytorch", "project": "vision", "env": FIRST_ENV} | changes)[0])
 
@@ -288,6 +289,28 @@ def test_a_library_that_keeps_part_of_a_job_serves_no_other(tmp_path: Path, warm
     library.write_text(f"{LIBRARY}kept = {kept}")
     jobs = [{"env": {"LR": rate}, "command": ("python", "case.py", rate), "file": "own.py"} for rate in "12"]
     assert run_member(tmp_path, warm, **jobs[0]) != run_member(tmp_path, warm, **jobs[1])
+
+
+@pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
+@pytest.mark.parametrize(
+    ("found", "first", "later"),
+    [
+        ("os.popen('echo $MODE').read()", {"env": {"MODE": "fast"}}, {"env": {"MODE": "exact"}}),
+        ("os.path.abspath(os.environ['OUT'])", {"env": {"OUT": "../out"}}, {}),
+        ("os.listdir(os.environ['CONF'])", {"env": {"CONF": "conf"}, "file": "conf/a.json"}, {"file": "conf/b.json"}),
+        ("bool(importlib.util.find_spec('extra'))", {"env": {"PYTHONPATH": "$PWD/src:$PYTHONPATH"}}, {"file": "src/extra.py"}),
+        ("(kept := dict(os.environ))['KEEPSTEP_JOB_ID']", {}, {}),
+    ],
+    ids=["subprocess", "path above", "settings folder", "optional module", "copy of the variables"],
+)
+def test_a_library_finds_what_belongs_to_this_job(
+    tmp_path: Path, warm: WarmLauncher, library: Path, found: str, first: dict[str, Any], later: dict[str, Any]
+) -> None:
+    library.write_text(f"import importlib.util, os\ncode = {found!r}\nfound = eval(code)")
+    script = "import importlib.util, json, os, peft; print(json.dumps([peft.found, eval(peft.code)]))"
+    for job in (first, first | later):
+        at_import, now = run_member(tmp_path, warm, script, **job)
+        assert at_import == now
 
 
 def test_its_folder_goes_after_its_last_fork(tmp_path: Path, warm: WarmLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
