@@ -50,7 +50,7 @@ def find_copy_holder(job: Job) -> str | None:
 def describe_copy(job: Job) -> str | None:
     """Return where a job that trains on one node has its copy, or why it has none and what to do. Without the last period."""
     report, site = job.protection.report, job.copy_site
-    if at_risk(job) is None or (report is not None and report.level is not ProtectionLevel.SNAPSHOTS):
+    if job.spec.trial or at_risk(job) is None or (report is not None and report.level is not ProtectionLevel.SNAPSHOTS):
         return None
     if site is None:
         return "none yet. A job asks for one after 20 s of training with snapshots" if job.spec.resources.nodes == 1 else None

@@ -4,7 +4,7 @@ Invariants
 - Copies get what the scheduler has left over. It never sees them, and neither do quotas, the ledger and the autoscaler.
 - A copy stays where it is until its node fails, closes, or needs the memory.
 - A holder is saved with the job before its coordinator hears of it.
-- A copy that may be the last good state is withdrawn only if the coordinator knows that, and so restores or saves it first.
+- Withdrawing a copy never discards the last good state: the coordinator restores or saves that first.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ def assign_holders(steps: Mapping[str, JobStep], world: World, placed: Mapping[s
         elif copy.site.holder:
             held[copy.site.holder.node_id].append(copy)
     for node_id in held.keys() & nodes.keys():
-        spare_gb[node_id] = _give_way(held[node_id], spare_gb[node_id], nodes, placed)
+        spare_gb[node_id] = _give_way(held[node_id], spare_gb[node_id], placed)
     if seeking := [copy for copy in copies if not copy.site.holder and copy.site.memory_gb and copy.trains]:
         candidates = _Candidates(world, copies, spare_gb)
         for copy in _take_turns(seeking, now):
@@ -124,15 +124,6 @@ def _count_unreserved(steps: Mapping[str, JobStep], world: World, placed: Mappin
     return {node.id: max(0.0, min(node.memory_gb - reserved[node.id], node.free_memory_gb)) for node in world.nodes or ()}
 
 
-def _is_alive(node: Node | None) -> bool:
-    return node is not None and node.state is NodeState.READY
-
-
-def _must_stay(copy: _Copy, nodes: Mapping[str, Node]) -> bool:
-    """Return whether the copy may be the last good state, and its coordinator has not said so yet."""
-    return copy.report is None or not (copy.is_last_state or all(_is_alive(nodes.get(place.node_id)) for place in copy.lineup))
-
-
 def _find_fault(copy: _Copy, nodes: Mapping[str, Node], world: World) -> str | None:
     """Return why the holder's node can no longer keep the copy."""
     holder, report = copy.site.holder, copy.report
@@ -141,7 +132,7 @@ def _find_fault(copy: _Copy, nodes: Mapping[str, Node], world: World) -> str | N
     node = nodes.get(holder.node_id)
     if node is None or node.state is not NodeState.READY:
         return "has left the cluster"
-    if node.wish is not Wish.SCHEDULABLE and not _must_stay(copy, nodes):
+    if node.wish is not Wish.SCHEDULABLE:
         return "has a fault" if node.id in world.sick else "is being drained" if node.wish is Wish.DRAINING else "is cordoned"
     if node.id in report.failed_holders:
         return "was short of memory, or did not respond"
@@ -152,16 +143,16 @@ def _find_fault(copy: _Copy, nodes: Mapping[str, Node], world: World) -> str | N
     return "may not keep a copy of this size" if copy.is_too_large else None
 
 
-def _give_way(copies: Sequence[_Copy], spare_gb: float, nodes: Mapping[str, Node], placed: Mapping[str, Sequence[str]]) -> float:
+def _give_way(copies: Sequence[_Copy], spare_gb: float, placed: Mapping[str, Sequence[str]]) -> float:
     """Withdraw those of one node's copies that no longer fit, and return the GiB that are left. Large ones go first, last states last."""
     if (left_gb := spare_gb - sum(copy.site.memory_gb for copy in copies)) >= 0:
         return left_gb
-    for copy in sorted(copies, key=lambda one: (not _must_stay(one, nodes), not one.is_last_state, one.site.memory_gb, one.job.id)):
+    for copy in sorted(copies, key=lambda one: (one.report is not None, not one.is_last_state, one.site.memory_gb, one.job.id)):
         assert copy.site.holder is not None
         needed_gb = copy.site.memory_gb
         if copy.site.holder.node_id in (*(place.node_id for place in copy.attempt.nodes), *placed.get(copy.job.id, ())):
             needed_gb = max(0.0, needed_gb - copy.attempt.memory_gb) if copy.trains else 0.0  # the job's own spare or replacement
-        if needed_gb <= spare_gb + ROUNDING or _must_stay(copy, nodes):
+        if needed_gb <= spare_gb + ROUNDING or copy.report is None:
             spare_gb = max(0.0, spare_gb - needed_gb)
         else:
             copy.leave("needs its memory for jobs")

@@ -70,9 +70,9 @@ def test_a_machine_joins_and_leaves_as_a_whole(short_folder: Path) -> None:
 
 
 class Machines:
-    """The head "h", the workers "a" and "b", a server, and a job that trains on both workers and writes no checkpoint by itself."""
+    """The head "h", the workers "a" and "b", a server, and a job that trains on ``nodes`` workers and writes no checkpoint by itself."""
 
-    def __init__(self, stack: ExitStack, folder: Path) -> None:
+    def __init__(self, stack: ExitStack, folder: Path, nodes: int = 2) -> None:
         with socket.create_server(("127.0.0.1", 0)) as free:
             self._port = free.getsockname()[1]
         self._folder, self._cluster = folder, f"127.0.0.1:{self._port}"
@@ -82,7 +82,7 @@ class Machines:
         self.start("a", "b")
         ray = {name: value for name, value in ENVIRONMENT.items() if name.startswith("RAY_")}
         self.server = stack.enter_context(running(folder / "state", KEEPSTEP_RAY_ADDRESS=self._cluster, **ray))
-        resources = {"nodes": 2, "processes_per_node": 1}
+        resources = {"nodes": nodes, "processes_per_node": 2 // nodes}
         checkpoint = {"every_steps": 100_000, "snapshot_every_steps": 1}
         self.job = self.server.script("keeps_pace", framework="plain", resources=resources, checkpoint=checkpoint)
         stack.callback(self.lose_memory)
@@ -108,9 +108,9 @@ class Machines:
 
 
 @pytest.fixture
-def machines(short_folder: Path) -> Iterator[Machines]:
+def machines(short_folder: Path, request: pytest.FixtureRequest) -> Iterator[Machines]:
     with ExitStack() as stack:
-        started = Machines(stack, short_folder)
+        started = Machines(stack, short_folder, getattr(request, "param", 2))
         yield started
         started.server.post(f"/jobs/{started.job.id}/cancel", {"force": True})
         started.job.wait()
@@ -140,6 +140,25 @@ def test_stopping_a_worker_and_then_everything_loses_no_step(machines: Machines)
     assert len(job.messages("Preempted", "its last step")) == 2
     for steps in map(job.noted, (0, 1)):
         assert steps == list(range(1, len(steps) + 1))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("machines", [1], indirect=True)
+def test_a_copy_holder_saves_the_last_state_before_it_stops(machines: Machines) -> None:
+    job, server = machines.job, machines.server
+    shown = wait_for("a copy", lambda: (found := job.get())["copy_holder"] and found, 90)
+    holder, own = ("a", "b") if shown["copy_holder"] == "a" else ("b", "a")
+    server.kill()
+    machines.nodes[own].kill()
+    wait_for("the node has ended", lambda: not job.processes())
+    machines.nodes[holder].terminate()
+    machines.assert_drained(holder)
+    machines.lose_memory()
+    machines.start(own)
+    server.up()
+    incident = job.recovered(1, 150)
+    assert incident["restored_from"] == "storage"
+    assert incident["resumed_step"] >= shown["step"] - shown["node_loss"]["steps"] > 0
 
 
 @pytest.mark.exhaustive

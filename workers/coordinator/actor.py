@@ -388,7 +388,7 @@ class Coordinator:
         """End all agents with their processes, and free their memory. Return whether all succeeded. The caller removes this actor."""
         self._follow_server(fence)
         self.agents.closed = True
-        left, _ = await asyncio.gather(self.agents.call(Close(keep_snapshots), everyone=True), self.agents.release_holders())
+        left, is_freed = await asyncio.gather(self.agents.call(Close(keep_snapshots), everyone=True), self.agents.release_holders())
         await self.agents.leave()
         needs_root = self.spec.unix_user is not None  # to remove its cgroups
-        return left.keys() >= node_report(self.group).held and not any(left.values()) and not needs_root
+        return left.keys() >= node_report(self.group).held and not any(left.values()) and is_freed and not needs_root

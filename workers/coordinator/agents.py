@@ -332,11 +332,12 @@ class Agents:
             self._sweepers.append(asyncio.create_task(self._sweep_when_back(place)))
         self.released.add(place.index)
 
-    async def release_holders(self) -> None:
-        """Release those that are left, without waiting for long. The search for orphans finds what this misses."""
+    async def release_holders(self) -> bool:
+        """Release those that are left, without waiting for long. Return whether all are cleaned up."""
         places = [self._places[index] for index in self._holders - self.released if index in self._places]
         with contextlib.suppress(Exception):
             await asyncio.wait_for(asyncio.gather(*map(self.release, places)), 2 * HOLDER_S)
+        return all(place.index in self.released for place in places)
 
     async def _sweep(self, place: NodePlace) -> bool:
         """Clean up a node without its agent. Return False if its machine is gone."""

@@ -72,7 +72,7 @@ class RayGroups:
         begin, result = (_begin_here, _done_here) if here else (_begin_sweep, _swept)
         self._sweeps = {keep: Sweeps(partial(begin, keep), result) for keep in (False, True)}  # by whether snapshots stay
         self._placed: dict[str, set[str]] = {}  # group being removed: its nodes, because its placement groups are removed first
-        self._holding: dict[str, set[str]] = {}  # likewise: the nodes of its copy holders
+        self._holding: dict[str, set[str]] = {}  # group: the nodes of its copy holders, which have no placement group
         self._killed: dict[str, float] = {}  # group of which only killed processes are left: monotonic time since then
         self._answered: dict[tuple[str, int], Any] = {}  # group: its coordinator, if it responded last time
         self._awaited: dict[tuple[str, int], tuple[Any, int]] = {}  # group: pending call for its next news, number of the last news
@@ -172,6 +172,9 @@ class RayGroups:
         answer(ask, REPORT_S + 2.0)
 
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
+        if grant.copy_holder is not None:  # its agent may be dead by the time of the removal
+            self._holding[spec.key] = {grant.copy_holder.node_id}
+
         def ask() -> None:
             coordinator = _coordinator(spec.key)
             if coordinator is not None:

@@ -98,12 +98,22 @@ def running_request(job: Job, attempt: Attempt, world: World, nodes: Nodes, now:
         nodes=next(count for count in (to_replace, missing, wanted) if count > 0),
         barred=report.shunned | {place.node_id for place in attempt.nodes},
         avoided=job.turn.node_history.avoided | of_other_types,
+        preferred=_prefer_copy_holder(job, world, nodes) if report.needs_copy else frozenset(),
         machines=tuple(place.name for place in attempt.nodes if place.index not in report.gone and place.index not in report.draining),
         longest_run_s=_longest_run_s(job, now),
         claim=job.turn.claim,
         replaces=to_replace > 0,
         only_spares=missing <= 0,
     )
+
+
+def _prefer_copy_holder(job: Job, world: World, nodes: Nodes) -> frozenset[str]:
+    """There, the state need not cross the network. That is worth neither a cold start nor a shortage of memory."""
+    site, warm = job.copy_site, world.warm_nodes.get(job.id)
+    if site is None or site.holder is None or (node := nodes.get(site.holder.node_id)) is None:
+        return frozenset()
+    has_room = node.free_memory_gb >= job.spec.resources.memory_gb + site.memory_gb
+    return frozenset({node.id} if has_room and (not warm or node.id in warm) else ())
 
 
 def holder(job: Job, attempt: Attempt, world: World, nodes: Nodes, now: float) -> Holder:

@@ -125,15 +125,20 @@ def test_the_own_replacement_evicts_other_copies_and_its_own_only_after_the_rest
     assert "node a now runs the job itself" in step.events[-1].message
 
 
-def test_a_last_state_stays_until_its_coordinator_knows_that_it_must_save_it() -> None:
-    cluster = Cluster(node("a"))
+def test_a_last_state_gives_way_after_smaller_copies() -> None:
+    cluster = Cluster(node("a", free_cpus=0), jobs=2)
+    cluster.run(copy_bytes=2 * GIB)
+    for free_gb, holders in ((3, ["a", None]), (1, [None, None])):
+        cluster.change("a", free_memory_gb=free_gb)
+        cluster.run(**LOST)
+        assert cluster.holders == holders
+
+
+@pytest.mark.parametrize(("warm", "free_gb", "replacement"), [("", 8, "b"), ("ab", 8, "b"), ("a", 8, "a"), ("", 3, "a")])
+def test_the_holder_takes_over_unless_it_is_colder_or_short_of_memory(warm: str, free_gb: float, replacement: str) -> None:
+    cluster = Cluster(node("a", memory_gb=2), node("b", free_memory_gb=free_gb), warm_nodes={"0": list(warm)})
     cluster.run()
-    cluster.change("own", state=NodeState.UNREACHABLE)
-    cluster.submit(8)
-    cluster.run()
-    assert cluster.holders == ["a"]
-    cluster.run(**LOST)
-    assert cluster.holders == [None]
+    assert (cluster.run(**LOST).attempt.nodes[-1].node_id, cluster.holders) == (replacement, ["b"])
 
 
 @pytest.mark.parametrize(("copy_bytes", "said"), [(0, "none yet"), (5 * GIB, "Raise resources.memory_gb"), (2**63 - 1, "Raise")])
