@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import signal
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,6 +18,19 @@ from tests.cluster.inspecting import raylet_of
 def order(server: Server, verb: str, name: str) -> None:
     answer = server.post(f"/nodes/{name}/{verb}", {"reason": "a test"})
     assert answer.is_success, answer.text
+
+
+@contextmanager
+def without_copy(job: Job) -> Iterator[None]:
+    """Keep a job on one node from having a copy, however long it has trained."""
+    own = job.items("attempts")[0]["nodes"][0]["name"]
+    others = [node["name"] for node in job.server.get("/nodes")["items"] if node["name"] != own]
+    for name in others:
+        order(job.server, "cordon", name)
+    wait_for("no copy", lambda: (job.get()["copy_message"] or "").startswith("none") and not job.actors("CopyHolder"))
+    yield
+    for name in others:
+        order(job.server, "uncordon", name)
 
 
 def kill_everything(job: Job, rank: int) -> None:

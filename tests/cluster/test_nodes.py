@@ -1,4 +1,4 @@
-"""The only node of a job dies: the job waits for it, and goes on from the snapshots that it has kept."""
+"""The only node of a job without a copy dies: the job waits for it, and goes on from the snapshots that it has kept."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import psutil
 import pytest
 
 from tests.cluster.conftest import Server, kill, wait_for
+from tests.cluster.disturbing import without_copy
 from tests.cluster.inspecting import raylet_of
 
 pytestmark = pytest.mark.cluster
@@ -19,8 +20,9 @@ def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_when_it_is_back(server
     (first,) = job.items("attempts")
     (coordinator,) = job.actors("Coordinator")
     assert psutil.Process(coordinator).ppid() != raylet_of(job.pid(0))
-    kill(raylet_of(job.pid(0)))
-    kill(coordinator)
+    with without_copy(job):
+        kill(raylet_of(job.pid(0)))
+        kill(coordinator)
     wait_for("the relaunch", lambda: [i for i in job.items("incidents") if i["recovery_seconds"]], 90)
     job.let_finish()
     ended = job.wait()

@@ -100,7 +100,7 @@ def test_a_size_with_which_the_script_fails_is_skipped(server: Server) -> None:
 
 
 def test_a_drain_moves_a_job_without_losing_a_step(server: Server) -> None:
-    """The job has no snapshot except the one that it takes for the move, and no other node that could hold a copy."""
+    """The job has no snapshot except the one that it takes for the move, so no other node has a copy."""
     job = moving(server, {"nodes": 1, "processes_per_node": 2}, checkpoint={"snapshot_every_steps": 10**6})
     drained = node_of(job, 0)
     order(server, "drain", drained["name"])
