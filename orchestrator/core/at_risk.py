@@ -58,7 +58,8 @@ def describe_copy(job: Job) -> str | None:
         return f"none. {explain_missing_copy(job, site)}"
     if not job.has_copy:
         return f"on its way to node {site.holder.label}. If it does not arrive, check the network between the nodes"
-    return f"on node {site.holder.label}, in {site.memory_gb:g} GiB of spare memory"
+    caveat = ". Both nodes are on one machine. If that fails, only checkpoints survive" if site.shares_machine else ""
+    return f"on node {site.holder.label}, in {site.memory_gb:g} GiB of spare memory{caveat}"
 
 
 def explain_missing_copy(job: Job, site: CopySite) -> str:

@@ -75,6 +75,7 @@ class CopySite:
     holder: NodePlace | None = None
     is_acknowledged: bool = False  # until then, the job's reports are about the holder before
     obstacle: CopyObstacle | None = None
+    shares_machine: bool = False  # with the node that trains, as the local nodes of `keepstep up` do
 
 
 @dataclass(frozen=True)

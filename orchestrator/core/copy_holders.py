@@ -33,6 +33,7 @@ AGENT_GB = 0.1  # for the holder's process
 STEPS_HELD = 2  # each may be as large as the job's own memory
 FULL_PERCENT = 85.0  # no new copy fills a node's memory beyond this
 MOST_COPIES = 16  # on one node; each takes a process and a share of the network
+MOST_FAILED = 3  # nodes that a job shuns as holders; then the cause is probably its own, and each try costs it snapshots
 MOST_SEARCHES = 100  # in one pass
 # A node with such a drawback counts as if it had so many more copies.
 SAME_RACK, CANNOT_TAKE_OVER = 8, 4
@@ -173,6 +174,7 @@ class _Candidates:
     def __init__(self, world: World, copies: Sequence[_Copy], spare_gb: Mapping[str, float]) -> None:
         usable = {node.id: node for node in world.nodes or () if not node.outdated and node.deadline is None}
         self._world = world
+        self._addresses = {node.id: node.address for node in world.nodes or ()}
         self._pool = Pool(rooms(usable.values(), (), {}))  # Ray's view of the free room is enough for a preference
         nodes = [usable[room.id] for room in self._pool.nodes]
         counts = Counter(copy.site.holder.node_id for copy in copies if copy.site.holder)
@@ -197,7 +199,8 @@ class _Candidates:
         self._spare_gb[choice] -= copy.site.memory_gb
         self._unused_gb[choice] -= copy.site.memory_gb
         (holder,) = self._pool.places([self._pool.nodes[choice].id], copy.job.spec.resources.nodes + copy.attempt.nodes_added)
-        copy.site = CopySite(copy.site.attempt, copy.site.memory_gb, holder)
+        shares_machine = self._addresses[holder.node_id] == self._addresses.get(copy.lineup[0].node_id)
+        copy.site = CopySite(copy.site.attempt, copy.site.memory_gb, holder, shares_machine=shares_machine)
         copy.attempt = replace(copy.attempt, nodes_added=copy.attempt.nodes_added + 1)
 
     def _choose(self, copy: _Copy) -> int | CopyObstacle:
@@ -214,8 +217,9 @@ class _Candidates:
         fitting = allowed & (room_gb + ROUNDING >= copy.site.memory_gb) & (self._counts < MOST_COPIES)
         if not fitting.any():
             return CopyObstacle.NO_MEMORY
-        columns = np.flatnonzero(fitting & ~pool.mask(copy.report.failed_holders))
-        if not len(columns):
+        failed = fitting & pool.mask(copy.report.failed_holders)
+        columns = np.flatnonzero(fitting & ~failed)
+        if not len(columns) or failed.sum() >= MOST_FAILED:
             return CopyObstacle.FAILED
         load = self._counts + SAME_RACK * (self._racks == own.rack) + CANNOT_TAKE_OVER * ~(spares | pool.with_room(need))
         best = columns[load[columns] == load[columns].min()]

@@ -62,7 +62,7 @@ class CopyHolder:
         self._survey = SnapshotSurvey(self.shm, (), spec.world_size, -1)
         self._shares = self._make_share_writer()
         changed = functools.partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
-        self.store = CopyStore(self.shm, functools.partial(make_folders, self._mark), changed)
+        self.store = CopyStore(self.shm, functools.partial(make_folders, self._mark), changed, spec.resources.memory_gb * 2**30)
         self.port = Port(address, Inbox().receive)
         self._lifeline = LifelineWatch(self.port, changed)
         if self._problem is None:

@@ -33,6 +33,7 @@ SHARE = 0.1  # of the time in which shorter steps are being sent
 SKIPPING_SHARE = 0.25  # of the time in which ranks with long steps may skip snapshots for a slow transfer
 SILENCE_S = 5.0
 SLOWEST_BYTES_PER_S, LONGEST_S = 50e6, 100.0  # of a transfer; the rounds wait no longer
+LAG_S = 10.0  # by which a first transfer may fall behind the pace that it needs
 ASIDE_BYTES = 32 << 20  # of all ranks
 PIECE_BYTES = 8 << 20  # between two looks at the slot and the clock
 TRIES = 5  # in a row, before the holder counts as failed
@@ -151,7 +152,7 @@ class CopySender:
                 snapshots = [_copy_aside(stack, snapshot) for snapshot in snapshots]
             has_sketches = self._send_sketches(channel, step)
             channel.send(Offer(self._seat.generation, self._seat.restored, tuple(snapshot.header for snapshot in snapshots)))
-            self.step = _answer_reads(channel, snapshots).step
+            self.step = _answer_reads(channel, snapshots, is_first=not self.step).step
             self._awaits_sketches = not has_sketches
 
     def _open(self, stack: contextlib.ExitStack, step: int, rank: int) -> _Snapshot:
@@ -186,18 +187,22 @@ def _copy_aside(stack: contextlib.ExitStack, snapshot: _Snapshot) -> _Snapshot:
     return _Snapshot(file, snapshot.header)
 
 
-def _answer_reads(channel: Channel, snapshots: Sequence[_Snapshot]) -> Held:
-    """Raises StateError, OSError."""
-    limit_s = min(LONGEST_S, SILENCE_S + sum(snapshot.header.end for snapshot in snapshots) / SLOWEST_BYTES_PER_S)
-    deadline = time.monotonic() + limit_s
+def _answer_reads(channel: Channel, snapshots: Sequence[_Snapshot], is_first: bool) -> Held:
+    """Give up early on a first transfer that cannot finish in time, because ranks skip snapshots for it. Raises StateError, OSError."""
+    total = sum(snapshot.header.end for snapshot in snapshots)
+    limit_s = min(LONGEST_S, SILENCE_S + total / SLOWEST_BYTES_PER_S)
+    begun, sent = time.monotonic(), 0
     while isinstance(request := _receive_request(channel, snapshots), Read):
         snapshot = snapshots[request.address.rank]
         for start, size in extents(snapshot.header, request.address.part, request.start, request.size):
             for at in range(start, start + size, PIECE_BYTES):
                 snapshot.require_unchanged()
-                if time.monotonic() > deadline:
-                    raise StateError(f"sending one step took more than {limit_s:.0f} s. Check the network between the nodes")
-                channel.send_file(snapshot.file, at, min(PIECE_BYTES, start + size - at))
+                spent_s = time.monotonic() - begun
+                if spent_s > limit_s or (is_first and spent_s > LAG_S + limit_s * sent / total):
+                    raise StateError(f"sending one step takes more than {limit_s:.0f} s. Check the network between the nodes")
+                count = min(PIECE_BYTES, start + size - at)
+                channel.send_file(snapshot.file, at, count)
+                sent += count
     return request
 
 

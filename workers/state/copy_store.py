@@ -9,6 +9,8 @@ older of two steps. So the newer one stays whole, and blocks that have not chang
 from __future__ import annotations
 
 import contextlib
+import math
+import os
 import shutil
 import threading
 from collections import Counter
@@ -71,10 +73,13 @@ class _Sender:
 
 
 class CopyStore:
-    """``shortage``: why it has given way. Its threads call ``make_folder`` before they write, and ``changed`` after urgent news."""
+    """``shortage``: why it has given way. Its threads call ``make_folder`` before they write, and ``changed`` after urgent news.
 
-    def __init__(self, shm: Path, make_folder: Callable[[], None], changed: Callable[[], object]) -> None:
+    ``step_bytes``: the most that one step may take. The job writes the headers of an offer, and no cgroup of its own limits a holder."""
+
+    def __init__(self, shm: Path, make_folder: Callable[[], None], changed: Callable[[], object], step_bytes: float = math.inf) -> None:
         self._shm, self._files, self._make_folder, self._changed = shm, NodeFiles(shm), make_folder, changed
+        self._step_bytes = step_bytes
         self._writing = threading.Lock()
         self._channel: Channel | None = None  # of the newest offer
         self._is_sealed = False
@@ -96,7 +101,7 @@ class CopyStore:
             shutil.rmtree(self._files.arriving_copy(), ignore_errors=True)
 
     def give_way(self, why: str) -> None:
-        """Free all but the newest step, which may be the last good state. The next offer proves that it is not. It blocks."""
+        """Free all but the newest step, which may be the last good state. Only the coordinator knows that. It blocks."""
         self.shortage = why
         with self._taking_over(None):
             if not self._is_sealed:
@@ -125,10 +130,11 @@ class CopyStore:
         self._make_folder()
         step, arriving = offer.headers[0].step, self._files.arriving_copy()
         kept = [held for held in self.list_steps() if not self._is_discarded(held, offer)][-1:]
-        self._require_room(offer)
+        self._require_room(offer, kept)
         if kept and kept[0] >= step:
             return kept[0]
         self._recycle(kept)
+        self._shrink_files(offer)
         fetcher, sources = Fetcher(self._shm), [_Sender(offer, channel)]
         for rank in range(len(offer.headers)):
             fetcher.overwrite(slot_path(arriving, rank, 0), Wanted(step, len(offer.headers), rank, sources, sources))
@@ -141,14 +147,17 @@ class CopyStore:
         header = read_header(copy_path(self._shm, 0, step))
         return header is None or (header.generation < offer.generation and step > offer.restored)
 
-    def _require_room(self, offer: Offer) -> None:
-        """Count both steps before the first is written."""
+    def _require_room(self, offer: Offer, kept: list[int]) -> None:
+        """Count both steps before the first is written. ``kept`` stays in any case, because the sender may die right now."""
         used = sum(file.stat().st_size for folder in self._list_folders([]) for file in folder.iterdir())
-        more = 2 * sum(header.end for header in offer.headers) - used
+        size = sum(header.end for header in offer.headers)
+        more = 2 * size - used
+        if size > self._step_bytes:
+            self.shortage = f"one step takes {size / 2**20:,.0f} MiB, more than the job's memory. Raise resources.memory_gb"
         if self.shortage is None and more > 0 and more * MARGIN > free_bytes(self._shm):
             self.shortage = f"it has no room for {more / 2**20:,.0f} MiB more in shared memory"
         if self.shortage is not None:
-            self._keep_only([])
+            self._keep_only(kept)
             self._changed()
             raise StateError(self.shortage)
 
@@ -163,6 +172,13 @@ class CopyStore:
             shutil.rmtree(folder)
         if folders:
             folders[0].rename(self._files.arriving_copy())
+
+    def _shrink_files(self, offer: Offer) -> None:
+        """Otherwise each rank's file would keep its largest size, and together they could exceed the limit."""
+        for rank, header in enumerate(offer.headers):
+            path = slot_path(self._files.arriving_copy(), rank, 0)
+            if path.exists() and path.stat().st_size > header.end:
+                os.truncate(path, header.end)
 
     def _keep_only(self, steps: list[int]) -> None:
         for folder in self._list_folders(steps):

@@ -83,6 +83,20 @@ def test_choice(cluster: Cluster, said: str) -> None:
     assert (settled.changed, settled.actions, len(settled.attempt.nodes)) == (False, (), 1)
 
 
+@pytest.mark.parametrize(("address", "warns"), [("10.0.0.1", True), ("10.0.0.2", False)])
+def test_a_copy_on_the_same_machine_says_so(address: str, warns: bool) -> None:
+    cluster = Cluster(replace(node("a"), address=address))
+    cluster.run()
+    assert ("on one machine" in describe_copy(cluster.run().job)) is warns
+
+
+@pytest.mark.parametrize(("failed", "said"), [("abc", "tries again later"), ("ab", "on node"), ("xyz", "on node")])
+def test_a_job_that_fails_everywhere_does_not_try_each_node(failed: str, said: str) -> None:
+    cluster = Cluster(*map(node, "abcd"))
+    cluster.run(failed_holders=frozenset(failed))
+    assert said in describe_copy(cluster.run().job)
+
+
 @pytest.mark.parametrize(
     ("change", "reported", "why"),
     [

@@ -20,6 +20,7 @@ from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
 from keepstep.snapshot.format import rank_file
 from tests.workers.local_agents import led_spec
+from workers.checkpoint.owner import OWNER
 from workers.contract.messages import Grant, GroupReport, NodePlace, NodeReport, Outcome
 from workers.state.copy_store import CopyStore
 
@@ -167,6 +168,21 @@ def test_the_last_copy_becomes_a_checkpoint(tmp_path: Path, monkeypatch: pytest.
             assert (outcome, job.report.unsaved) == (Outcome.STOPPED if why == "suspended" else Outcome.LOST, None)
             saved = max(load_file(Path(job.report.checkpoints[0].url, rank_file(1))).values(), key=np.size)
             assert (saved == np.random.default_rng(1).integers(0, 2**20, 200_000) + 1).all()
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.exhaustive
+def test_the_last_copy_waits_for_storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        async with copied(tmp_path, monkeypatch, replace_s=1.0) as job:
+            away = (tmp_path / OWNER).rename(tmp_path / "unmounted")
+            await job.group.lose_nodes(*job.group.spec.nodes)
+            await job.group.until(lambda: "not saved yet" in job.report.message or job.report.outcome)
+            assert job.report.outcome is None
+            away.rename(tmp_path / OWNER)
+            await job.group.until(lambda: job.report.outcome)
+            assert (job.report.unsaved, job.report.checkpoints[0].step) == (None, 1)
 
     asyncio.run(scenario())
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -104,14 +105,36 @@ def test_steps_that_a_restart_has_discarded_go(pair: Pair) -> None:
     assert pair.list_sound() == [1, 2]
 
 
-def test_a_holder_frees_its_last_step_only_when_the_sender_lives(pair: Pair) -> None:
+def test_a_holder_that_gives_way_keeps_its_last_step(pair: Pair) -> None:
     pair.send(1)
     pair.send(2)
     pair.store.give_way("full")
     assert pair.list_sound() == [2]
     with pytest.raises(StateError, match="full"):
         pair.send(3)
-    assert not list(pair.holder.iterdir())
+    assert pair.list_sound() == [2]
+
+
+def test_a_job_gets_no_more_than_its_own_memory_for_a_step(pair: Pair) -> None:
+    CopyStore(pair.holder, lambda: None, lambda: None, step_bytes=9 * BLOCK).serve(pair.port)
+    pair.send(1)
+    pair.send(2)
+    os.truncate(copy_path(pair.holder, 0, 1), 20 * BLOCK)
+    pair.send(3)
+    assert copy_path(pair.holder, 0, 3).stat().st_size < 9 * BLOCK
+    with pytest.raises(StateError, match="memory_gb"):
+        pair.send(4, own_arrays=2 * BLOCK)
+    assert pair.list_sound() == [3]
+
+
+def test_a_first_transfer_that_lags_ends_before_its_limit(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("workers.state.copy_sender.LAG_S", 0.0)
+    monkeypatch.setattr("workers.state.copy_sender.TRIES", 1)
+    pair.write(1)
+    sender = CopySender(pair.node, SEAT, pair.port.address, lambda: None, lambda: 1, lambda: None)
+    until(lambda: sender.problem or sender.step)
+    sender.end()
+    assert "Check the network" in str(sender.problem)
 
 
 def test_an_offer_must_fit(pair: Pair) -> None:
