@@ -13,6 +13,7 @@ import psutil
 
 from tests.cluster.conftest import FINAL, Job, Server, kill, wait_for
 from tests.cluster.inspecting import raylet_of
+from workers.system.processes import SHARED
 
 
 def order(server: Server, verb: str, name: str) -> None:
@@ -27,7 +28,8 @@ def without_copy(job: Job) -> Iterator[None]:
     others = [node["name"] for node in job.server.get("/nodes")["items"] if node["name"] != own]
     for name in others:
         order(job.server, "cordon", name)
-    wait_for("no copy", lambda: (job.get()["copy_message"] or "").startswith("none") and not job.actors("CopyHolder"))
+    wait_for("no copy", lambda: (job.get()["copy_message"] or "").startswith("none"))
+    wait_for("its memory is free", lambda: len({folder.name for folder in SHARED.glob(f"*/{job.id}.*")}) <= 1)
     yield
     for name in others:
         order(job.server, "uncordon", name)

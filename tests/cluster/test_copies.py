@@ -93,8 +93,9 @@ def test_a_copy_outlives_server_and_coordinator_and_is_saved_before_its_node_is_
     wait_for("a new coordinator", lambda: job.messages("ComponentRestarted"))
     assert (wait_copy(job), job.actors("CopyHolder")) == (holder, agents)
 
-    blocker = {"cpus_per_node": node_of(job, 0)["cpus"]}  # so no node can take over
-    server.submit({"empty": ""}, framework="plain", command=["sleep", "600"], checkpoint={}, resources=blocker).wait_state("RUNNING")
+    all_cores = {"cpus_per_node": node_of(job, 0)["cpus"]}  # so no node can take over
+    blocker = server.submit({"empty": ""}, framework="plain", command=["sleep", "600"], checkpoint={}, resources=all_cores)
+    blocker.wait_state("RUNNING")
     order(server, "cordon", own)
     step = job.get()["step"]
     lose_node(job)
@@ -102,7 +103,7 @@ def test_a_copy_outlives_server_and_coordinator_and_is_saved_before_its_node_is_
     order(server, "drain", holder)
     wait_for("the copy is in storage", lambda: (job.get()["checkpoint_step"] or 0) >= step - 1)
     wait_for("the holder has ended", lambda: not psutil.pid_exists(*agents))
-    order(server, "uncordon", own)
+    server.post(f"/jobs/{blocker.id}/cancel", {"force": True})
     assert job.recovered(1, 120)["lost_steps"] <= 1
     assert_undisturbed(job, attempts=job.get()["attempt"])
     job.assert_nothing_left()

@@ -18,6 +18,7 @@ import pytest
 from orchestrator.core.scheduling.returning import REJOIN_S
 from tests.cluster.conftest import SCRIPTS, Job, Server, wait_for
 from tests.cluster.deployed import BUCKET, STATE_DIR, Deployed
+from tests.cluster.disturbing import without_copy
 from tests.cluster.hosts import NEEDS_HOSTS, Hosts, booted
 from tests.cluster.moving import assert_replaced, assert_undisturbed, moving, node_of, wait_event
 from tests.cluster.sharding import Kill, assert_exact, kill_at_random, sharded
@@ -201,8 +202,9 @@ def test_jobs_on_a_lost_machine_are_placed_again_or_cancelled_only_when_their_ra
     machines = {number_of(server, node_of(each, 0)["id"]) for each in (job, cancelled)}
     ranks = {each: each.processes() for each in (job, cancelled)}
     assert min(map(len, ranks.values())) >= 2
-    for number in machines:
-        hosts.cut(number)
+    with without_copy(job):
+        for number in machines:
+            hosts.cut(number)
     assert server.post(f"/jobs/{cancelled.id}/cancel", {"grace_s": 0}).status_code == 200
     changed = wait_for("the loss is reported", lambda: (now := job.get())["state"] != "RUNNING" and now, 30)
     assert (changed["state"], changed["attempt"]) == ("RECOVERING", 1)
