@@ -5,6 +5,8 @@
 The two halves share a Unix socket. Command, variables and open files cross it, so none of them shows in the engine's command line or
 records. When ``outside`` dies, the socket closes, and ``inside`` ends all processes of the container. The engine and ``inside`` lack the
 job's mark, so no sweep kills them before they have removed the container.
+
+The container of a warm launcher stays after its command has returned. It ends with that launcher and the last of its forks.
 """
 
 from __future__ import annotations
@@ -19,14 +21,18 @@ import socket
 import subprocess
 import sys
 import tempfile
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from keepstep.launcher.process_tree import adopt_orphans, end_orphans
+from keepstep.launcher.process_tree import adopt_orphans, children, descendants, end_orphans, send_signal
 
 NOT_STARTED = "the container did not start"
 POLL_S = 0.05
+DAEMON_CHECK_S = 1.0
+KEEP_WHILE = "KEEPSTEP_KEEP_WHILE"  # a variable of the command: its daemon may stay while this path exists
+CONTAINER_VARIABLES = "KEEPSTEP_CONTAINER_VARIABLES"  # of that daemon: what image and engine have set, as JSON
 MOST_FILES = 253  # Linux's limit for one message
 _CALL = f"import sys; sys.path.append({str(Path(__file__).parents[2])!r}); from keepstep.launcher.container import {{0}}; {{0}}()"
 
@@ -35,11 +41,15 @@ _CALL = f"import sys; sys.path.append({str(Path(__file__).parents[2])!r}); from 
 class Container:
     """``command``: starts the image's Python with the arguments that follow. ``env``: for the engine.
 
-    ``hidden``: the command does not get these variables while they have these values."""
+    ``hidden``: the command does not get these variables while they have these values. ``mounts``: the node's paths that it sees."""
 
     command: list[str]
     env: dict[str, str]
     hidden: dict[str, str]
+    mounts: list[str]
+
+    def drop_hidden(self, env: Mapping[str, str]) -> dict[str, str]:
+        return {name: value for name, value in env.items() if self.hidden.get(name) != value}
 
     def prefix(self, file: Path) -> tuple[str, ...]:
         """Return a command that runs the rest of the line in a new container. It needs ``file``, in a private folder that both see."""
@@ -55,7 +65,7 @@ def _arguments(function: str) -> tuple[str, ...]:
 def outside() -> NoReturn:
     file, *command = sys.argv[1:]
     container, files = Container(**json.loads(Path(file).read_text())), _inherited_files()
-    env = {name: value for name, value in os.environ.items() if container.hidden.get(name) != value}
+    env = container.drop_hidden(os.environ)
     request = {"command": command, "env": env, "cwd": os.getcwd(), "umask": os.umask(0o077), "files": files}
     connection = _start(container, Path(file).with_name(f"container-{os.getpid()}.socket"))
     socket.send_fds(connection, [b"."], files)
@@ -102,21 +112,60 @@ def inside() -> NoReturn:
     connection.connect(name)
     files = socket.recv_fds(connection, 1, MOST_FILES)[1]
     request = json.loads(connection.makefile("rb").readline())
+    env = _merge_variables(os.environ, request["env"])
+    if keep_while := env.pop(KEEP_WHILE, None):
+        env[CONTAINER_VARIABLES] = json.dumps(dict(os.environ))
     adopt_orphans()
     wake, woken = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.signal(signal.SIGCHLD, lambda *_: None)
     signal.set_wakeup_fd(woken, warn_on_full_buffer=False)
     if (child := os.fork()) == 0:
         os.umask(request["umask"])
-        _execute(request["command"], os.environ | request["env"], request["cwd"], dict(zip(files, request["files"], strict=True)))
+        _execute(request["command"], env, request["cwd"], dict(zip(files, request["files"], strict=True)))
     code = None
     while code is None and connection.fileno() not in select.select([connection.fileno(), wake], [], [])[0]:
         os.read(wake, 4096)
         code = _reap(child)
-    end_orphans(())
+    daemons = children() if keep_while and code == 0 else []
+    end_orphans(daemons)
     with contextlib.suppress(OSError):
         connection.send(str(code).encode())
+    if keep_while:
+        _wait_for_daemons(daemons, keep_while, wake)
     os._exit(0)
+
+
+def _wait_for_daemons(daemons: list[int], keep_while: str, wake: int) -> None:
+    """Return when no process is left. End orphans, but never what still serves a job: its agent or a sweep does that."""
+    while living := children():
+        daemons = [pid for pid in daemons if pid in living and os.path.exists(keep_while)]
+        for orphan in set(living) - set(daemons):
+            tree = [orphan, *descendants(orphan)]
+            if not any(map(_has_job_mark, tree)):
+                for pid in tree:
+                    send_signal(pid, signal.SIGKILL)
+        if select.select([wake], [], [], DAEMON_CHECK_S)[0]:
+            os.read(wake, 4096)
+        for pid in children():
+            os.waitpid(pid, os.WNOHANG)
+
+
+def _has_job_mark(pid: int) -> bool:
+    with contextlib.suppress(OSError):
+        return b"\0KEEPSTEP_GROUP=" in b"\0" + Path(f"/proc/{pid}/environ").read_bytes()
+    return False
+
+
+def add_container_variables(given: dict[str, str]) -> dict[str, str]:
+    """In a warm launcher, return the variables that a command would get in a new container like ours. Without one, return ``given``."""
+    return _merge_variables(json.loads(os.environ[CONTAINER_VARIABLES]), given) if CONTAINER_VARIABLES in os.environ else given
+
+
+def _merge_variables(of_container: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
+    env = {**of_container, **given}
+    if not os.access(env.get("HOME", ""), os.W_OK):  # libraries keep their caches there
+        env["HOME"] = env.get("TMPDIR", "/tmp")
+    return env
 
 
 def _reap(child: int) -> int | None:
@@ -139,8 +188,6 @@ def _execute(command: list[str], env: dict[str, str], cwd: str, files: dict[int,
             os.dup2(copy, number)
         for ignored in (signal.SIGPIPE, signal.SIGXFSZ):  # by Python
             signal.signal(ignored, signal.SIG_DFL)
-        if not os.access(env.get("HOME", ""), os.W_OK):  # libraries keep their caches there
-            env["HOME"] = env.get("TMPDIR", "/tmp")
         os.chdir(cwd)
         os.execvpe(command[0], command, env)
     except OSError as error:

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.launcher.cold_start import own_folders
+from keepstep.launcher.container import CONTAINER_VARIABLES
 from keepstep.launcher.import_scan import ImportScan, parse_acts
 from keepstep.launcher.launch_settings import apply_launch
 from keepstep.launcher.launcher import find_cold_reason, load_libraries, preload, program_of, wanted_libraries
@@ -105,7 +106,7 @@ class WarmImports:
         self._paths = paths = RememberedPaths(os.getcwd(), tmp)
         records = (self._environment, self._exports, *((self.first_job.environment, self._library_exports) if self.first_job else ()))
         paths.places = [place for place in paths.places if not any(place[0] is record for record in records)]
-        names = self.first_job.environment.keys() if self.first_job else set()
+        names = self.first_job.environment.keys() - {MARK_ROOM, CONTAINER_VARIABLES} if self.first_job else set()
         if any(key == _TRACER for _, key, _ in paths.places):  # a library keeps a copy of the variables
             self.read |= names
         if names and (hook := _read_own_site_hook()) is not None:
@@ -156,6 +157,8 @@ class WarmImports:
     def _compare_variables(self, job: Mapping[str, str], first: dict[str, str], of_script: set[str]) -> None:
         if "PYTHONPATH" in first:  # ``sys.path`` has moved too
             first = first | {"PYTHONPATH": self._paths.translate(first["PYTHONPATH"])}
+        if first.get("HOME") == self._paths.tmp:  # as in a container
+            first = first | {"HOME": self._paths.translate(first["HOME"])}
         if names := differences(job, first, self.read, of_script):
             raise Refused(f"the imports have seen another {', '.join(names[:5])}")
 

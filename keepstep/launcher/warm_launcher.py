@@ -28,9 +28,11 @@ import struct
 import sys
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
+from keepstep.launcher.container import add_container_variables
 from keepstep.launcher.launcher import find_cold_reason, run_launcher, unsafe_preload, wanted_libraries
 from keepstep.launcher.libraries import READS, UnsafeImport
 from keepstep.launcher.process_tree import adopt_orphans, end_orphans, os_state
@@ -117,6 +119,7 @@ def _run(home: Path, imports: WarmImports, lock: int, in_use: int) -> None:
     os.close(lock)  # only a fork gets here
     with _refusing(agent):
         request = decode(agent.recv(4 * MESSAGE_BYTES), StartLauncher)
+        request = replace(request, env=add_container_variables(request.env))
         if outdated:
             raise Refused(OUTDATED)
         config = decode(Path(request.config).read_bytes(), LauncherConfig)

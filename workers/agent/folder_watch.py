@@ -18,7 +18,7 @@ from workers.checkpoint.storage import local_path
 from workers.policy.group import ONE_CLEANING_S
 from workers.system.held_folders import HeldFolders
 from workers.system.private_files import make_private
-from workers.system.processes import LINKS, USERS_TMP
+from workers.system.processes import LINKS, USERS_TMP, temporary_folder
 from workers.system.unix_users import own
 
 CLEANED = (
@@ -32,18 +32,19 @@ RESTARTED = "The job's container cannot see the new folder, so its ranks restart
 class FolderWatch:
     def __init__(self, ranks: Ranks, node: str) -> None:
         self._ranks, self._node, self._files = ranks, node, NodeFiles(ranks.shm)
+        self._tmp_root = temporary_folder(ranks.mark).parent
         self.held = HeldFolders()
         self._reported_at = -math.inf
 
     def hold(self) -> None:
         shm, tmp = self._ranks.shm, self._ranks.tmp
-        self.held.hold(shm, shm.parent, tmp, tmp.parent, own(USERS_TMP), own(LINKS))
+        self.held.hold(shm, shm.parent, tmp, self._tmp_root, own(USERS_TMP), own(LINKS))
 
     def claim_roots(self) -> None:
         """Make sure that the job's folders in /dev/shm and /tmp are ours. Raises OSError; PermissionError if another user has one."""
         ranks = self._ranks
         make_private(ranks.shm.parent)
-        make_private(ranks.tmp.parent)
+        make_private(self._tmp_root)
         if not ranks.storage.is_local:
             make_private(ranks.logs.parent)
         if any(local_path(given.url) is None for given in ranks.spec.inputs):

@@ -65,7 +65,17 @@ from workers.state.sketches import serve_sketches
 from workers.state.sources import MemorySource, serve
 from workers.state.stripes import serve_stripes
 from workers.system.background import in_thread
-from workers.system.processes import MARK, SHM, end_group, make_folders, node_mark, remove_folders, temporary_folder
+from workers.system.private_files import make_private
+from workers.system.processes import (
+    MARK,
+    SHM,
+    container_temporary_folder,
+    end_group,
+    make_folders,
+    node_mark,
+    remove_folders,
+    temporary_folder,
+)
 from workers.system.unix_users import own
 
 _log = logging.getLogger(__name__)
@@ -95,6 +105,8 @@ class Supervisor:
             copy_parent_settings()
         isolation = isolate(spec, self.mark)
         self.shm, self.tmp = own(SHM) / self.mark, temporary_folder(self.mark)
+        if spec.warm and spec.in_container and own(SHM) == SHM:  # with a Unix user, the engine would die with the attempt's cgroup
+            self.tmp = container_temporary_folder(self.mark)
         self.problem = isolation.problem
         self._problem_kind = FailureClass.USER if self.problem else FailureClass.UNKNOWN  # the node may be fine for other projects
         if isolation.is_transient:
@@ -331,6 +343,7 @@ class Supervisor:
             raise RuntimeError("this agent is closed and starts nothing any more")
         self.folders.claim_roots()
         make_folders(self.mark)
+        make_private(self.tmp)
 
     def _trust(self, hosts: Sequence[str]) -> None:
         """Let the job's other machines connect. Never list this one: that would admit all its users."""

@@ -23,8 +23,8 @@ from keepstep.launcher.warm_rules import WarmState, to_end
 from workers.contract.health import WarmUsage
 from workers.system.descriptors import closing
 from workers.system.file_rights import FileUser, file_rights_of
-from workers.system.private_files import remove_own
-from workers.system.processes import TMP
+from workers.system.private_files import is_own_folder, remove_own
+from workers.system.processes import CONTAINER_PREFIX, TMP
 from workers.system.unix_users import of_other_users, remove_as
 
 KEEP_FOLDER_S = 600.0  # after its last use, so that an operator can read the log of a failed start
@@ -68,17 +68,19 @@ def trim_launchers(
 
 def _survey(folder: Path) -> Iterator[tuple[psutil.Process, WarmState, tuple[str, ...]]]:
     """Yield each running launcher with its libraries. Remove abandoned folders on the way."""
-    owners = {folder: os.geteuid()} | {root / folder.name: uid for root, uid in of_other_users(TMP).items()}
+    in_containers = TMP.glob(f"{CONTAINER_PREFIX}*") if is_own_folder(TMP) else ()
+    ours = [folder, *(root / folder.name for root in in_containers)]
+    owners = dict.fromkeys(ours, os.geteuid()) | {root / folder.name: uid for root, uid in of_other_users(TMP).items()}
     for parent, uid in owners.items():
         running, abandoned = [], []
-        with contextlib.suppress(OSError), file_rights_of(None if parent == folder else FileUser(uid, uid)), os.scandir(parent) as entries:
+        with contextlib.suppress(OSError), file_rights_of(None if parent in ours else FileUser(uid, uid)), os.scandir(parent) as entries:
             for home in sorted(home for home in map(Path, islice(entries, MOST_FOLDERS)) if framework_of(home) in BASES):
                 with contextlib.suppress(OSError, psutil.Error):
                     if (process := find_process(home, uid)) is not None:
                         running.append((process, _read_state(home, process), _read_libraries(home)))
                     elif _is_abandoned(home):
                         abandoned.append(home)
-        if parent == folder:
+        if parent in ours:
             for home in abandoned:
                 remove_own(home)
         else:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import os
 import signal
 import socket
@@ -20,10 +21,11 @@ import psutil
 
 from keepstep.accelerators.vendors import NO_GPUS
 from keepstep.frameworks.registry import base_of
+from keepstep.launcher.container import KEEP_WHILE
 from keepstep.launcher.launcher import START_SCRIPT
 from keepstep.launcher.process_tree import not_adopting
 from keepstep.launcher.warm_imports import MARK_ROOM, MARK_ROOM_BYTES
-from keepstep.launcher.warm_launcher import CAREFUL, LOG, OUTDATED, RAYLETS, SOCKET, UNUSABLE, is_same_user, make_home, socket_path
+from keepstep.launcher.warm_launcher import CAREFUL, LOCK, LOG, OUTDATED, RAYLETS, SOCKET, UNUSABLE, is_same_user, make_home, socket_path
 from keepstep.launcher.warm_rules import STUCK_S, THREADS, import_environment, refusal
 from keepstep.protocol import VersionMismatch
 from keepstep.protocol.messages import (
@@ -45,7 +47,7 @@ from workers.preparation.runtime import NODE_RUNTIME, Runtime
 from workers.system.background import in_thread
 from workers.system.memory_limits import LauncherCgroups
 from workers.system.private_files import make_private
-from workers.system.processes import CLUSTER_MARK, SEPARATE_MARK, TMP
+from workers.system.processes import CLUSTER_MARK, SEPARATE_MARK, TMP, container_folder
 from workers.system.unix_users import own
 
 IMPORT_S = 60.0  # no job waits for a base launcher that has imported for longer
@@ -117,14 +119,12 @@ def _digest(*values: str | None) -> str:
 class WarmLauncher:
     """A warm launcher, running or not. ``folder``: see ``node_folder``. Methods raise FAILURES.
 
-    It is the base launcher of a framework and runtime, unless it has the ``name`` of one that imports for a job."""
+    It is the base launcher of a framework and runtime, unless it is a ``_sibling`` that imports for a job."""
 
-    def __init__(
-        self, folder: Path, framework: str, runtime: Runtime = NODE_RUNTIME, cgroups: LauncherCgroups | None = None, name: str = ""
-    ) -> None:
+    def __init__(self, folder: Path, framework: str, runtime: Runtime = NODE_RUNTIME, cgroups: LauncherCgroups | None = None) -> None:
         self._cgroups, self._framework = cgroups, framework
         self.runtime, self._folder = runtime, folder
-        self.home = folder / (name or (framework if runtime == NODE_RUNTIME else f"{framework}-{runtime.key}"))
+        self.home = folder / (framework if runtime == NODE_RUNTIME else f"{framework}-{runtime.key}")
 
     def process(self) -> psutil.Process | None:
         return find_process(self.home, os.geteuid())
@@ -142,9 +142,11 @@ class WarmLauncher:
 
     def start(self, job: StartLauncher | None = None) -> None:
         """Start it in a new interpreter, to import for ``job`` or as a base launcher. Does not wait for its imports."""
-        register_node(self._folder)
+        register_node(self.home.parent)
         make_home(self.home)
         env = import_environment(job.env if job else self._environment(), str(self.home / "tmp"))
+        if self.runtime.container is not None:
+            env[KEEP_WHILE] = str(self.home / LOCK)
         with open(self.home / LOG, "wb") as log, not_adopting():
             subprocess.run(
                 self.runtime.command(START_SCRIPT, "warm", str(self.home)),
@@ -175,8 +177,8 @@ class WarmLauncher:
         family = f"{self._framework}-{_digest(project, self.runtime.key)}-"
         own = self._sibling(family + _digest(*map(request.env.get, ("KEEPSTEP_JOB_ID", *NO_GPUS))))
         try:
-            register_node(self._folder)
-            for home in sorted(self._folder.glob(f"{family}*"), key=last_use, reverse=True):
+            register_node(self.home.parent)
+            for home in sorted(self.home.parent.glob(f"{family}*"), key=last_use, reverse=True):
                 if (other := self._sibling(home.name)).is_ready:
                     with contextlib.suppress(NotWarm, *FAILURES):
                         return await other._fork_when_ready(link, request)
@@ -187,7 +189,9 @@ class WarmLauncher:
             raise NotWarm(f"the warm launcher cannot be used: {error}") from error
 
     def _sibling(self, name: str) -> WarmLauncher:
-        return WarmLauncher(self._folder, self._framework, self.runtime, self._cgroups, name)
+        sibling = copy.copy(self)
+        sibling.home = self.home.with_name(name)
+        return sibling
 
     async def _import_and_fork(self, own: WarmLauncher, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
         """Let ``own`` import what this one lacks. To wait for that takes hardly longer than our own import, and the next job profits."""
@@ -275,11 +279,40 @@ class WarmLauncher:
             return ForkedLauncher(launcher, socket.socket(fileno=os.dup(connection.fileno())))
 
 
+class ContainerLauncher(WarmLauncher):
+    """The warm launchers of a job with an image. Each has a container with that job's mounts, so there is no base launcher."""
+
+    def __init__(self, folder: Path, framework: str, runtime: Runtime, job_id: str) -> None:
+        super().__init__(folder, framework, runtime)
+        self.home = container_folder(job_id) / folder.name / framework
+
+    async def fork(self, link: socket.socket, request: StartLauncher, project: str) -> ForkedLauncher:
+        container = self.runtime.container
+        assert container is not None
+        try:
+            mounted = await in_thread(_identify_files, container.mounts)  # an older container still sees what has been replaced
+        except OSError as error:
+            raise NotWarm(f"a folder of its container cannot be used: {error}") from error
+        return await super().fork(link, replace(request, env=container.drop_hidden(request.env)), _digest(project, *mounted))
+
+    async def _import_and_fork(self, own: WarmLauncher, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
+        await own._ensure_started(request)
+        return await own._fork_first(link, request)
+
+
+def _identify_files(paths: list[str]) -> list[str]:
+    return [f"{info.st_dev}:{info.st_ino}" for info in map(os.stat, paths)]
+
+
 def warm_launcher_for(spec: GroupSpec, runtime: Runtime, cgroups: LauncherCgroups | None) -> WarmLauncher | None:
     """In a Ray worker, return the warm launcher that a job's launchers start from; None if they start cold."""
-    if not spec.warm or spec.in_container:  # a container belongs to one job
+    if not spec.warm:
         return None
-    return WarmLauncher(node_folder(), base_of(spec.framework), runtime, cgroups)
+    if runtime.container is None:
+        return WarmLauncher(node_folder(), base_of(spec.framework), runtime, cgroups)
+    if str(container_folder(spec.job_id)) not in runtime.container.mounts:  # in a warm-up, or with a Unix user
+        return None
+    return ContainerLauncher(node_folder(), base_of(spec.framework), runtime, spec.job_id)
 
 
 async def _forked(connection: socket.socket) -> LauncherForked:

@@ -66,7 +66,7 @@ def prepare_runtime(preparation: Preparation, runtime: RuntimeSpec, is_first: bo
         preparation.package_conflicts = _summarize([*replaced, *locked.warnings])
     preparation.log(f"the runtime is {folder / 'venv'}")
     python, env = str(folder / "venv/bin/python"), _variables(preparation, folder / "venv", runtime, interpreter)
-    return Runtime((), python, env) if image is None else Runtime(image.prefix, python, env, image.env, image.hidden)
+    return Runtime((), python, env) if image is None else Runtime(image.prefix, python, env, image.env, image.hidden, image.container)
 
 
 def _describe_replaced(base: Interpreter, site: Path) -> list[str]:

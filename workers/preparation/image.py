@@ -33,7 +33,7 @@ from workers.preparation.interpreter import FIND_PACKAGES, OLDEST, Interpreter
 from workers.preparation.pulling import Images
 from workers.preparation.uv import index_variables
 from workers.system.private_files import make_private
-from workers.system.processes import LINKS, SHM, USERS_TMP
+from workers.system.processes import LINKS, SHM, USERS_TMP, container_folder
 from workers.system.unix_users import own
 
 _NO_PROGRAM = re.compile(r"executable file.* not found|(exec|stat)\b.*python3?\b.*no such file or directory", re.IGNORECASE)
@@ -65,7 +65,7 @@ with open(os.path.join(sys.argv[1], "python.json"), "w") as result:
 class ImagePython(Interpreter):
     """The node cannot see its files. ``described``: the folder of the cache that stands in for them. Its name covers the image's content.
 
-    ``prefix``: runs the rest of the line in a new container. ``env``, ``hidden``: see ``Runtime``."""
+    ``prefix``: runs the rest of the line in a new container. ``env``, ``hidden``, ``container``: see ``Runtime``."""
 
     described: Path
     search_path: str = field(repr=False)
@@ -73,6 +73,7 @@ class ImagePython(Interpreter):
     prefix: tuple[str, ...] = field(default=(), repr=False)
     env: dict[str, str] = field(default_factory=dict, repr=False)
     hidden: dict[str, str] = field(default_factory=dict, repr=False)
+    container: Container | None = field(default=None, repr=False)
 
     def listing(self) -> list[str]:
         return []  # an image never changes
@@ -106,15 +107,18 @@ def open_image(preparation: Preparation, runtime: RuntimeSpec) -> ImagePython:
     if odd := [path for path in (*mounts, *inputs.values(), *inputs) if set(path) & set(":,")]:
         raise CannotPrepare(f"runtime.image: no container can mount {odd[0]}, because that path has a colon or a comma")
     hidden = engines.hidden_variables(preparation.env, variables, [*preparation.spec.env, *preparation.secrets], [*mounts, *inputs])
-    container = Container(engine.command(image, path, mounts, _devices(preparation), inputs), env, hidden)
+    command = engine.command(image, path, mounts, _devices(preparation), inputs)
+    container = Container(command, env, hidden, sorted({*mounts, *inputs.values()}))
     hidden_before_job = engines.hidden_variables(preparation.env, variables, (), [*mounts, *inputs])
-    return replace(python, prefix=container.prefix(preparation.tmp / ".container.json"), env=variables, hidden=hidden_before_job)
+    prefix = container.prefix(preparation.tmp / ".container.json")
+    return replace(python, prefix=prefix, env=variables, hidden=hidden_before_job, container=container)
 
 
 def _mounts(preparation: Preparation) -> dict[str, bool]:
     """Return all paths of the node that the job's containers see, and whether each is writable."""
     spec, of_node = preparation.spec, index_variables(preparation.env, {})
-    writable = [preparation.cache.root, local_path(spec.storage_url) or own(USERS_TMP) / spec.job_id, preparation.tmp, own(SHM)]
+    tmp = preparation.tmp.parent if preparation.tmp.parent == container_folder(spec.job_id) else preparation.tmp
+    writable = [preparation.cache.root, local_path(spec.storage_url) or own(USERS_TMP) / spec.job_id, tmp, own(SHM)]
     of_indexes = [word for name in ("SSL_CERT_FILE", "UV_CONFIG_FILE", "UV_FIND_LINKS") for word in of_node.get(name, "").split(",")]
     read_only = [Path(keepstep.__file__).parent, find_uv_bin(), "/etc/uv", *of_indexes]
     if spec.inputs:  # they are prepared later, but only a path that exists can be mounted

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
 
+from keepstep.launcher.container import Container
+
 
 @dataclass(frozen=True)
 class Runtime:
@@ -15,13 +17,15 @@ class Runtime:
     ``prefix``: a command that runs the rest of the line. It must pass on open files, and show the node's paths and process ids.
     Variables belong in ``env``, because a warm start loses those that a prefix sets.
 
-    ``image_env``: the variables of its image, if it has one. ``hidden``: those of the node that do not reach the container."""
+    ``image_env``: the variables of its image, if it has one. ``hidden``: those of the node that do not reach the container.
+    ``container``: what ``prefix`` starts."""
 
     prefix: tuple[str, ...] = ()
     python: str = sys.executable
     env: Mapping[str, str] = field(default_factory=dict)
     image_env: Mapping[str, str] | None = None
     hidden: Mapping[str, str] = field(default_factory=dict)
+    container: Container | None = field(default=None, repr=False)
 
     def variables_inside(self, given: Mapping[str, str]) -> dict[str, str]:
         """Return the variables that a command sees if we start it with ``given``."""
@@ -37,7 +41,8 @@ class Runtime:
     @property
     def key(self) -> str:
         """A short name that equal runtimes share."""
-        return blake2b(repr((self.prefix, self.python, sorted(self.env.items()))).encode(), digest_size=6).hexdigest()
+        prefix = self.container.command if self.container else self.prefix  # the latter names a file of one attempt
+        return blake2b(repr((prefix, self.python, sorted(self.env.items()))).encode(), digest_size=6).hexdigest()
 
 
 NODE_RUNTIME = Runtime()  # the node's own Python

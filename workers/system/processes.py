@@ -39,6 +39,7 @@ USERS_TMP = Path(tempfile.gettempdir()) / f"keepstep-{os.geteuid()}"
 TMP = Path(os.environ.get(TMP_ROOT) or USERS_TMP)
 LINKS = Path(f"/tmp/keepstep-{os.geteuid()}-inputs")  # not below TMPDIR, which may differ between nodes
 SHARED = Path("/dev/shm")
+CONTAINER_PREFIX = "c-"  # see ``container_folder``
 REMOVE_TIMEOUT_S = 2.0
 ENVIRONMENT_BYTES = 6 << 20  # the most that exec accepts; afterward, a process can declare terabytes to be its environment
 _NODE_MARK = re.compile(rf"({JOB}\.[1-9][0-9]{{0,8}})\.\d+@(.+)")  # the attempt as ``group_key`` writes it
@@ -57,6 +58,18 @@ def node_mark(key: str, index: int, owner: str) -> str:
 def temporary_folder(mark: str) -> Path:
     """Return the folder for temporary files of a node. Its name is short because Unix socket paths end at 107 bytes."""
     return own(TMP) / blake2b(os.fsencode(mark), digest_size=4).hexdigest()
+
+
+def container_folder(job: str) -> Path:
+    """Return the folder for a job's warm launchers in containers. They end with it, when nothing else of the job is left on this machine.
+
+    A running container gets no new mounts, so the temporary files of all attempts are in there too."""
+    return own(TMP) / f"{CONTAINER_PREFIX}{blake2b(os.fsencode(job), digest_size=5).hexdigest()}"
+
+
+def container_temporary_folder(mark: str) -> Path:
+    """Return what replaces ``temporary_folder`` if the job's container outlives its agent."""
+    return container_folder(mark.partition(".")[0]) / temporary_folder(mark).name
 
 
 def make_folders(mark: str) -> None:
@@ -162,6 +175,8 @@ def remove_folders(key: str, keep_snapshots: bool = False) -> None:
     roots = [root for root in _roots() if not (keep_snapshots and root == own(SHM))]
     while found := [one for root in roots for one in (root / key, *root.glob(f"{key}[.@]*")) if one.exists() or one.is_symlink()]:
         for folder in found:
+            if folder.is_symlink():
+                remove_own(container_temporary_folder(folder.name))
             shutil.rmtree(temporary_folder(folder.name) if folder.is_symlink() else folder, ignore_errors=True)
             if folder.is_symlink() and not folder.exists():
                 folder.unlink(missing_ok=True)
@@ -170,6 +185,8 @@ def remove_folders(key: str, keep_snapshots: bool = False) -> None:
         time.sleep(0.005)
     if not any(any(root.glob(f"{job}.*")) for root in _roots()):
         remove_home(job)
+        if is_own_folder(own(TMP)):
+            remove_own(container_folder(job))
 
 
 def remove_home(key: str) -> None:
