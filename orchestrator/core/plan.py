@@ -42,7 +42,7 @@ def plan(world: World, now: float, roots: Roots, *, book_all: bool = False, rest
     if woken := [resting.jobs[job_id] for job_id in decided.answers if job_id in resting.jobs]:
         awake = tuple(sorted((*awake, *woken), key=attrgetter("created_at", "id")))
         steps |= {job.id: JobStep(job, world.attempts.get(job.id), changed=False) for job in woken}
-    steps |= assign_holders(steps, world, decided.schedule.placed if decided.schedule else {}, now)
+    broken |= _add_copies(steps, world, decided, now)
     steps |= _share_nodes(steps, world, decided, now, roots)
     stepped = [job for job in awake if job.id in steps]
     broken |= _add_bookings(stepped, steps, world, now, book_all)
@@ -82,6 +82,15 @@ def _decide_each(
             except Exception as error:
                 broken[job.id] = f"KeepStep cannot decide what to do with this job and leaves it alone: {type(error).__name__}: {error}"
     return steps, broken
+
+
+def _add_copies(steps: dict[str, JobStep], world: World, decided: Decided, now: float) -> dict[str, str]:
+    """Add the changes of copy holders to ``steps``. Return an error under an empty job id, because all jobs can go on without them."""
+    try:
+        steps.update(assign_holders(steps, world, decided.schedule.placed if decided.schedule else {}, now))
+    except Exception as error:
+        return {"": f"KeepStep cannot choose copy holders and leaves them as they are: {type(error).__name__}: {error}"}
+    return {}
 
 
 def _add_bookings(jobs: Iterable[Job], steps: dict[str, JobStep], world: World, now: float, at_once: bool) -> dict[str, str]:

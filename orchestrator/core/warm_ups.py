@@ -23,11 +23,18 @@ from orchestrator.core.states import AttemptState, Desired
 AFTER_S = 20.0  # from a job's first step; shorter jobs pay nothing
 NODES_PER_WORKLOAD = 2
 WORKLOADS_PER_NODE = 2  # their warm launchers fit a node's budget
-MOST_RUNNING = 4  # in the cluster
+MOST_RUNNING = 16  # in the cluster; each takes a thread of the driver
+MOST_PER_PROJECT = 4  # so that one whose builds hang holds up no other
 RETRY_S = 60.0  # doubles with each setback in a row
+PAUSE_FACTOR = 10  # a failure pauses at least so many times its duration, because nobody pays for it
 REFRESH_S = 1800.0  # before a node ends a warm launcher as unused
 
-Workload = Hashable  # equal for jobs that warm a node in the same way
+
+class Workload(NamedTuple):
+    """Equal for jobs that warm a node in the same way."""
+
+    project: str
+    traits: Hashable
 
 
 class Site(NamedTuple):
@@ -42,19 +49,26 @@ class WarmUp:
     due_at: float = math.inf
     is_warm: bool = False
     setbacks: int = 0
+    started_at: float = 0.0
 
     @property
     def is_running(self) -> bool:
         return self.due_at == math.inf
 
-    def start(self) -> WarmUp:
-        return replace(self, due_at=math.inf, setbacks=0 if self.is_warm else self.setbacks)
+    def start(self, now: float) -> WarmUp:
+        return replace(self, due_at=math.inf, setbacks=0 if self.is_warm else self.setbacks, started_at=now)
 
     def succeed(self, now: float) -> WarmUp:
         return replace(self, due_at=now + REFRESH_S, is_warm=True)
 
     def fail(self, now: float) -> WarmUp:
-        return WarmUp(now + min(RETRY_S * 2 ** min(self.setbacks, 10), REFRESH_S), False, self.setbacks + 1)
+        pause_s = min(RETRY_S * 2 ** min(self.setbacks, 10), REFRESH_S)
+        wasted_s = now - self.started_at if self.is_running else 0.0
+        return WarmUp(now + max(pause_s, PAUSE_FACTOR * wasted_s), False, self.setbacks + 1)
+
+    def interrupt(self, now: float) -> WarmUp:
+        """Its time so far does not lengthen the pause."""
+        return replace(self, started_at=now)
 
     def lose_launcher(self, now: float) -> WarmUp:
         return self.fail(now) if self.setbacks else WarmUp(now, False, 1)
@@ -73,8 +87,8 @@ class WarmRequest:
 def workload_of(job: Job) -> Workload:
     """The members of a sweep count as one workload, because parameters rarely change imports."""
     spec = job.spec
-    program = job.member_of or (spec.command, tuple(spec.env.items()))
-    return job.project, spec.framework, repr(spec.runtime), spec.bundle, program, need_per_node(spec.resources).amounts
+    program = job.member_of or (spec.command, tuple(spec.env.items()), tuple(spec.secrets))
+    return Workload(job.project, (spec.framework, repr(spec.runtime), spec.bundle, program, need_per_node(spec.resources).amounts))
 
 
 def find_jobs(world: World, frameworks: Collection[str], now: float) -> list[Job]:
@@ -121,6 +135,7 @@ def _propose(requests: Sequence[WarmRequest], pool: Pool, known: Mapping[Site, W
     """Yield one warm-up per node at most. Every request gets its first node before any gets its second."""
     load = Counter(site.node_id for site in known)
     busy = {site.node_id for site, warm_up in known.items() if warm_up.is_running}
+    running = Counter(site.workload.project for site, warm_up in known.items() if warm_up.is_running)
     unused = ~pool.mask(load)
     available = ~pool.mask(busy | {node_id for node_id, count in load.items() if count >= WORKLOADS_PER_NODE})
     nodes_of: dict[Workload, list[str]] = {}
@@ -128,6 +143,8 @@ def _propose(requests: Sequence[WarmRequest], pool: Pool, known: Mapping[Site, W
         nodes_of.setdefault(site.workload, []).append(site.node_id)
     for wanted in range(1, NODES_PER_WORKLOAD + 1):
         for request in requests:
+            if running[request.workload.project] >= MOST_PER_PROJECT:
+                continue
             own = nodes_of.setdefault(request.workload, [])
             fitting, owned = pool.with_room(request.need, request.barred), pool.mask(own)
             candidates = fitting & available & ~owned
@@ -137,9 +154,12 @@ def _propose(requests: Sequence[WarmRequest], pool: Pool, known: Mapping[Site, W
                 node_id = pool.nodes[column].id
                 own.append(node_id)
                 busy.add(node_id)
+                running[request.workload.project] += 1
                 yield Site(node_id, request.workload), request.job_id
     jobs = {request.workload: request.job_id for request in reversed(requests)}
     for site, warm_up in known.items():
-        if warm_up.due_at <= now and site.workload in jobs and site.node_id in pool and site.node_id not in busy:
+        is_due = warm_up.due_at <= now and site.workload in jobs
+        if is_due and site.node_id in pool and site.node_id not in busy and running[site.workload.project] < MOST_PER_PROJECT:
             busy.add(site.node_id)
+            running[site.workload.project] += 1
             yield site, jobs[site.workload]

@@ -62,6 +62,7 @@ class WarmUpPass:
         self._notice_lost_launchers(free, reports, now)
         self._collect(now)
         self._drop_unwanted(world, free, workloads)
+        self._give_way_to_checks(world, now)
         # A node that has just become free may be about to get the next job.
         settled = [node for node in free.values() if node.id in self._was_free and node.id not in world.in_check]
         self._was_free = free.keys()
@@ -96,6 +97,13 @@ class WarmUpPass:
             elif not any(place.node_id == site.node_id for attempt in own for place in attempt.nodes):
                 self._submit(partial(self._warm_ups.end_warm_up, site.node_id))
 
+    def _give_way_to_checks(self, world: World, now: float) -> None:
+        """A check that fails on a node without jobs counts as proof of a fault, so no build may disturb it."""
+        for site in self._calls:
+            if site.node_id in world.in_check:
+                self._known[site] = self._known[site].interrupt(now)
+                self._submit(partial(self._warm_ups.end_warm_up, site.node_id))
+
     def _start(self, world: World, jobs: list[Job], nodes: list[Node], now: float) -> None:
         requests = list_requests(jobs, world)
         due = [site for site, warm_up in self._known.items() if warm_up.due_at <= now]
@@ -107,7 +115,7 @@ class WarmUpPass:
         for site, job_id in choose_warm_ups(requests, nodes, self._known, now).items():
             attempt = replace(world.attempts[job_id], nodes=(NodePlace(0, site.node_id, names[site.node_id]),))
             self._calls[site] = self._submit(partial(self._warm_up, by_id[job_id], attempt))
-            self._known[site] = self._known.get(site, WarmUp()).start()
+            self._known[site] = self._known.get(site, WarmUp()).start(now)
             self._judged = None
 
     def _warm_up(self, job: Job, attempt: Attempt) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import fields, replace
 from random import Random
 from typing import Any
 
@@ -18,7 +18,7 @@ from orchestrator.core.states import Desired, JobState
 from tests.orchestrator.make import ROOTS, SILENT, job, spec
 from tests.simulation.checks import Violation
 from tests.simulation.shortcuts import checked_plan
-from workers.contract.messages import GroupPhase
+from workers.contract.messages import Grant, GroupPhase
 
 SET, PARENT = "job-ssssssssssss", "job-pppppppppppp"
 
@@ -106,3 +106,20 @@ def test_queued_suspended_and_awaiting_jobs_are_not_decided_again() -> None:
     decided = {step.job.id for step in plan(world, NOW + 1, ROOTS, resting=memory).steps}
     assert decided == {one.id for one in world.jobs if one.attempt or one.turn.retry_at}
     assert memory.steady.keys() == world.attempts.keys()
+
+
+def test_the_shortcut_for_grants_knows_all_their_fields() -> None:
+    known = {"nodes", "draining", "sick", "recalled", "vacate", "unwanted", "copy_holder"}
+    advice = "teach the new field to grants._is_undisturbed and to disturb(), or most jobs will never get it"
+    assert {field.name for field in fields(Grant)} == known, advice
+
+
+def test_an_error_in_the_choice_of_copy_holders_stops_no_job() -> None:
+    world = crowd(0)
+    key, view = next(iter(world.groups.items()))
+    assert view.report is not None
+    assert view.report.nodes is not None
+    world.groups[key] = replace(view, report=replace(view.report, nodes=replace(view.report.nodes, copy_bytes=10**400)))
+    decided = plan(world, NOW, ROOTS)
+    assert "cannot choose copy holders" in decided.broken[""]
+    assert len(decided.steps) == len(world.jobs)

@@ -16,7 +16,7 @@ from orchestrator.core.resources import need_per_node
 from orchestrator.core.scheduling.pool import Pool
 from orchestrator.core.scheduling.rooms import rooms
 from orchestrator.core.states import AttemptState, JobState
-from orchestrator.core.warm_ups import MOST_RUNNING, REFRESH_S, RETRY_S, WORKLOADS_PER_NODE
+from orchestrator.core.warm_ups import MOST_PER_PROJECT, MOST_RUNNING, PAUSE_FACTOR, REFRESH_S, RETRY_S, WORKLOADS_PER_NODE
 from orchestrator.loop.warm_up_pass import LOOK_S, WarmUpPass
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
 from workers.contract.group_spec import GroupSpec
@@ -117,7 +117,7 @@ def test_jobs_that_compete_for_one_node_do_not_evict_each_other() -> None:
 def test_few_run_at_once_and_each_job_gets_a_node_before_any_gets_two() -> None:
     cluster = Cluster([training(f"j{number}") for number in range(20)], [node(f"n{number}") for number in range(10)])
     first = cluster.run(finish=False)
-    assert len(first) == MOST_RUNNING
+    assert len(first) == MOST_PER_PROJECT
     jobs, nodes = zip(*first, *cluster.run(60), strict=True)
     assert len(set(jobs)) == 20
     assert set(Counter(nodes).values()) == {WORKLOADS_PER_NODE}
@@ -149,6 +149,38 @@ def test_failures_are_repeated_ever_more_rarely() -> None:
     cluster = Cluster([training()], [node("x")])
     cluster.problem = "the disk is full"
     assert (len(cluster.run(10 * RETRY_S)), cluster.warm_up_pass.warm_nodes) == (4, {})
+
+
+def test_a_project_whose_warm_ups_hang_holds_up_no_other() -> None:
+    jobs = [training(f"{project}{number}", project=project) for project in "abcde" for number in range(9)]
+    started = Cluster(jobs, [node(f"n{number}") for number in range(30)]).run(finish=False)
+    assert len(started) == MOST_RUNNING
+    assert Counter(job_id[0] for job_id, _ in started) == dict.fromkeys("abcd", MOST_PER_PROJECT)
+
+
+def hang_for_an_hour() -> Cluster:
+    cluster = Cluster([training()], [node("x")])
+    cluster.problem = "unfinished"
+    cluster.run(finish=False)
+    cluster.now += 3600
+    return cluster
+
+
+def test_a_warm_up_that_hangs_leaves_its_node_alone_most_of_the_time() -> None:
+    cluster = hang_for_an_hour()
+    cluster.run()
+    cluster.now += (PAUSE_FACTOR - 1) * 3600
+    assert cluster.run() == []
+    cluster.now += 2 * 3600
+    assert cluster.run() == [("a", "x")]
+
+
+def test_a_warm_up_gives_way_to_a_health_check_and_is_repeated_soon() -> None:
+    cluster = hang_for_an_hour()
+    cluster.world = replace(cluster.world, in_check=frozenset("x"))
+    assert (cluster.run(2 * RETRY_S), cluster.ended) == ([], ["x"])
+    cluster.world = replace(cluster.world, in_check=frozenset())
+    assert cluster.run() == [("a", "x")]
 
 
 @pytest.mark.parametrize("is_relaunch", [False, True])

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 from sqlalchemy import Engine, event, text
 
-from orchestrator.adapters.db.engine import writing
+from orchestrator.adapters.db.copying import copy_database
+from orchestrator.adapters.db.engine import open_engine, writing
 from orchestrator.adapters.db.rows import row
 from orchestrator.adapters.db.schema import SchemaTooOld, drift, require_columns
 from orchestrator.adapters.db.store import SqlStore
@@ -77,3 +80,14 @@ def test_a_database_without_its_triggers_is_refused(engine: Engine, backend: str
     assert drift(engine) == ["trigger stamp_jobs_update is missing"]
     with pytest.raises(SchemaTooOld, match="the trigger stamp_jobs_update is missing"):
         require_columns(engine)
+
+
+@pytest.mark.slow
+def test_a_copied_database_has_its_stamps_and_triggers(engine: Engine, jobs: list[Job], tmp_path: Path) -> None:
+    target = open_engine(f"sqlite:///{tmp_path}/copy.db")
+    copy_database(engine, target)
+    copied = SqlStore(target)
+    assert checked_read(copied)[0] == jobs
+    copied.save_intent(jobs[0], submitted(jobs[0]))
+    assert checked_read(copied)[0] != jobs
+    target.dispose()
