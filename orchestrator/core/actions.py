@@ -59,7 +59,7 @@ class RemoveGroup:
 Action = CreateGroup | ReviseGroup | GrantNodes | EndGroup | RemoveGroup
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class JobStep:
     """The decision about one job. ``job`` carries the version that was read; the store writes version + 1.
 

@@ -30,17 +30,19 @@ HOPELESS_S = 150.0  # this close to a deadline, a job does not wait for a replac
 
 
 def grant_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, now: float, roots: Roots) -> dict[str, JobStep]:
-    """Return the steps of running jobs by job id, with new nodes and with the actions that tell their coordinators."""
+    """Return by job id the steps of running jobs that get new nodes, a claim, or actions that tell their coordinators."""
     if world.nodes is None:
         return {}
     nodes, evictions, granted = {node.id: node for node in world.nodes}, _due(decided, now), dict[str, JobStep]()
     closing = {node.id for node in world.nodes if node.wish is not Wish.SCHEDULABLE or node.deadline is not None}.union(world.sick)
+    scheduled = {*decided.claims, *(decided.schedule.placed if decided.schedule else ())}
     for job_id, before in steps.items():
         if (report := node_report(before.job, before.attempt, world)) is None:
             continue
-        step = _with_claim(_with_nodes(before, decided, now), decided, now)
+        step = before
+        if job_id in scheduled or before.job.turn.claim is not None:
+            step = granted[job_id] = _with_claim(_with_nodes(before, decided, now), decided, now)
         assert step.attempt is not None
-        granted[job_id] = step
         held = hold(step.job, world.sets, world.rules.projects, now)
         if not held and job_id not in evictions and _is_undisturbed(step.job, step.attempt, report, closing):
             continue

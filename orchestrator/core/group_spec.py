@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from keepstep.client.upload_manifest import SCHEME
@@ -125,4 +125,4 @@ def _trial(spec: JobSpec, first_step: int) -> Trial | None:
 
 def _section(kind: type[T], given: Section) -> T:
     """Copy the fields that a coordinator needs, by name."""
-    return kind(**{field.name: getattr(given, field.name) for field in fields(kind)})  # type: ignore[arg-type]
+    return kind(**{name: getattr(given, name) for name in kind.__dataclass_fields__})  # type: ignore[attr-defined]

@@ -84,7 +84,7 @@ class Backlog:
         return self.lags.get(Tier.CHECKPOINTS, Lag()).is_overdue
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Job:
     """A job, or a set of jobs. After creation, the service writes ``desired``, ``grace_s``, ``forced``, ``suspended_by``,
     ``deleting_at`` and ``spec.preemptible``, a member's set ``stop_at``, and the reconciler the status. ``version`` detects conflicts,
@@ -200,7 +200,7 @@ class ReportIntake:
     all_ranks_ended: bool = False  # see ``GroupReport``
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Attempt:
     """One placement of a job. ``ranks`` is the newest report of each rank."""
 

@@ -16,6 +16,7 @@ from orchestrator.core.nodes.shared_storage import StorageProof, awaits_proof
 from orchestrator.core.nodes.suspects import FLAPS, barred_projects
 from orchestrator.core.resources import Need, holds, need_per_node, room
 from orchestrator.core.scheduling.answers import Placement, Waiting
+from orchestrator.core.scheduling.contenders import Request
 from orchestrator.core.states import Desired
 
 NOT_SHARED = "left out, because the storage is not shared there, see `keepstep node list`"
@@ -72,7 +73,7 @@ def _suits(node: Node, need: Need) -> bool:
     return holds(room(node.cpus, node.gpus, node.memory_gb), need.room) and need.selector.accepts(node.labels)
 
 
-def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Job], world: World) -> dict[str, Placement | Waiting]:
+def name_closed_nodes(answers: dict[str, Placement | Waiting], requests: Iterable[Request], world: World) -> dict[str, Placement | Waiting]:
     """Return the scheduler's ``answers``, where each reason to wait begins with the closed nodes that suit the job."""
     closed = [n for n in world.nodes or () if n.state is NodeState.READY and (n.wish is not Wish.SCHEDULABLE or n.id in world.in_check)]
     if not closed and not world.barred:
@@ -96,10 +97,12 @@ def name_closed_nodes(answers: dict[str, Placement | Waiting], jobs: Iterable[Jo
         return _listed(barred, "avoided, because jobs of this project could not start there")
 
     explained = dict(answers)
-    for job in jobs:
-        if isinstance(answer := answers.get(job.id), Waiting):
-            nodes = preface(need_per_node(job.spec.resources)) + name_barred(job.project)
-            explained[job.id] = answer._replace(message=nodes + answer.message)
+    alike: dict[tuple[int, int], Waiting] = {}  # a long queue shares few answers
+    for request in requests:
+        if isinstance(answer := answers.get(request.id), Waiting):
+            if (key := (id(answer), id(request.shape))) not in alike:
+                alike[key] = answer._replace(message=preface(request.need) + name_barred(request.project) + answer.message)
+            explained[request.id] = alike[key]
     return explained
 
 

@@ -11,6 +11,8 @@ from orchestrator.core.model import NodeState, Wish, World
 from orchestrator.core.nodes.waiting import apply_cordons, name_closed_nodes
 from orchestrator.core.notices import about_nodes
 from orchestrator.core.scheduling.answers import Waiting
+from orchestrator.core.scheduling.contenders import Rules
+from orchestrator.core.scheduling.requests import waiting_request
 from tests.orchestrator.make import NOW, job, node
 from tests.orchestrator.nodes.fleet import Fleet
 
@@ -43,5 +45,6 @@ def test_only_the_head_drains_other_nodes(stops: str, draining: list[str]) -> No
 def test_a_waiting_job_names_the_shutdown(stops: str, who: str) -> None:
     nodes = tuple(replace(node(one), name=one, head=one == "head", shuts_down=one == stops) for one in ("head", "a", "b"))
     world, waiting = apply_cordons(World((), {}, {}, nodes), {}, NOW), job()
-    answers = name_closed_nodes({waiting.id: Waiting(Reason.WAITING_FOR_NODES, "no room")}, [waiting], world)
+    request = waiting_request(waiting, None, Rules(), 0.0)
+    answers = name_closed_nodes({waiting.id: Waiting(Reason.WAITING_FOR_NODES, "no room")}, [request], world)
     assert answers[waiting.id] == Waiting(Reason.WAITING_FOR_NODES, f"{who} is shutting down; no room")
