@@ -27,12 +27,14 @@ NO_BORROWING = {
 }
 
 
-def explain(decided: Schedule, jobs: Mapping[str, Job], running: Collection[str]) -> dict[str, Placement | Waiting]:
-    """Return the answers for all requests but those of ``running`` jobs. Those that wait are in the order of the queue."""
+def explain(decided: Schedule, jobs: Mapping[str, Job], pending: Collection[str], any_grows: bool) -> dict[str, Placement | Waiting]:
+    """Return the answers for the ``pending`` ones of ``jobs``. Those that wait are in the order of the queue.
+
+    ``any_grows``: running jobs have asked for nodes too."""
     answers: dict[str, Placement | Waiting] = {
-        job_id: Placement(decided.pool.places(nodes, 0)) for job_id, nodes in decided.placed.items() if job_id not in running
+        job_id: Placement(decided.pool.places(nodes, 0)) for job_id, nodes in decided.placed.items() if job_id in pending
     }
-    queue = [request for request in decided.queue if request.id not in running] if running else decided.queue
+    queue = [request for request in decided.queue if request.id in pending] if any_grows else decided.queue
     first = [request.id for request in queue[:NAMED]]
     special = decided.claims.keys() | decided.obstacles.keys()
     reasons = _Reasons(decided, jobs)

@@ -87,7 +87,7 @@ def _run_scheduler(
     holders = [known.get(job.id) or holder(job, attempt, world, nodes, now) for job, attempt in running]
     types = {node.id: node.gpu_type or "" for node in nodes.values() if node.gpus}
     decided = schedule(requests + growing, holders, pool, types, world.rules, now, world.warm_nodes)
-    answers = explain(decided, jobs, {request.id for request in growing})
+    answers = explain(decided, jobs, pending, any_grows=bool(growing))
     ending = [pair for pair, one in zip(running, holders, strict=True) if one.ends_at < math.inf]
     answers |= _estimate(answers, decided, jobs, ending, now)
     return Decided(name_closed_nodes(answers, requests, world), decided, jobs, demand(decided, holders))
