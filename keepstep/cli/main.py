@@ -5,8 +5,11 @@ Invariant: errors go to stderr, one line for each problem, or with --json as the
 
 from __future__ import annotations
 
+import atexit
+import gc
 import sys
 from collections.abc import Callable
+from copy import copy
 from functools import cache
 from itertools import takewhile
 from typing import Annotated, Any
@@ -94,11 +97,16 @@ def add_server_commands() -> bool:
     return bool(found)
 
 
-def _prepare(word: str) -> None:
-    """Look for the server's commands only if the first word needs them, because that takes a tenth of a second."""
-    is_ours = word in [command.name for command in app.registered_commands] + [group.name for group in app.registered_groups]
-    if not is_ours and not add_server_commands() and word in SERVER_COMMANDS:
+def _choose_app(word: str) -> typer.Typer:
+    """Return an app for the first word. Building all commands takes a tenth of a second, and so does the search for the server's."""
+    narrowed = copy(app)
+    narrowed.registered_commands = [command for command in app.registered_commands if command.name == word]
+    narrowed.registered_groups = [group for group in app.registered_groups if group.name == word]
+    if narrowed.registered_commands or narrowed.registered_groups:
+        return narrowed
+    if not add_server_commands() and word in SERVER_COMMANDS:
         raise BadInput(f"`keepstep {word}` needs the server, but this environment has only the client. Install keepstep[server]")
+    return app
 
 
 def _print_version(wanted: bool) -> None:
@@ -119,10 +127,11 @@ def _main(
 def main() -> None:
     """Run the command line and exit with its code."""
     terminal.guard()
+    atexit.register(gc.freeze)  # or Python would scan all modules for garbage when it exits
     as_json = "--json" in takewhile(lambda word: word != "--", sys.argv)
     try:
-        _prepare("".join(sys.argv[1:2]))
-        sys.exit(app(standalone_mode=not as_json))
+        chosen = _choose_app("".join(sys.argv[1:2]))
+        sys.exit(chosen(standalone_mode=not as_json))
     except ClientError as error:
         _fail(error, as_json)
     except UsageError as error:

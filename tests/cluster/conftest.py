@@ -427,6 +427,11 @@ def agent_of(pid: int) -> psutil.Process:
     return psutil.Process(int(psutil.Process(pid).environ()[AGENT_MARK]))
 
 
+def raylet_above(worker: int) -> psutil.Process:
+    """Return the raylet of a Ray worker."""
+    return next(above for above in psutil.Process(worker).parents() if above.name() == "raylet")
+
+
 def kill(pid: int) -> float:
     """SIGKILL; returns when, in Unix seconds."""
     at = time.time()

@@ -11,7 +11,7 @@ from typing import Any
 
 import psutil
 
-from tests.cluster.conftest import FINAL, Job, Server, kill, wait_for
+from tests.cluster.conftest import FINAL, Job, Server, kill, raylet_above, wait_for
 from tests.cluster.inspecting import raylet_of
 from workers.system.processes import SHARED
 
@@ -46,7 +46,7 @@ def kill_nodes_of(job: Job, *ranks: int) -> None:
 
 def kill_node(agent: int) -> None:
     """Kill the node of an agent that has no ranks yet."""
-    _kill_trees(psutil.Process(agent).parent())
+    _kill_trees(raylet_above(agent))
 
 
 def _kill_trees(*roots: psutil.Process) -> None:

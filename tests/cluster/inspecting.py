@@ -13,7 +13,7 @@ from typing import Any
 
 import psutil
 
-from tests.cluster.conftest import SCRIPTS, Job, Server, agent_of
+from tests.cluster.conftest import SCRIPTS, Job, Server, agent_of, raylet_above
 
 LOOPBACK = ("127.0.0.1", "::ffff:127.0.0.1", "::1")
 
@@ -41,7 +41,7 @@ def listening(server: Server) -> Iterator[tuple[str, int, psutil.Process]]:
 
 def raylet_of(pid: int) -> int:
     """The raylet of a rank's node."""
-    return agent_of(pid).ppid()
+    return raylet_above(agent_of(pid).pid).pid
 
 
 def assert_no_gap(job: Job, last: int) -> None:

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import psutil
 import pytest
 
-from tests.cluster.conftest import Server, kill, wait_for
+from tests.cluster.conftest import Server, kill, raylet_above, wait_for
 from tests.cluster.disturbing import without_copy
 from tests.cluster.inspecting import raylet_of
 
@@ -19,7 +18,7 @@ def test_a_lost_node_costs_an_attempt_and_the_job_goes_on_when_it_is_back(server
     wait_for("a checkpoint", lambda: job.items("checkpoints"))
     (first,) = job.items("attempts")
     (coordinator,) = job.actors("Coordinator")
-    assert psutil.Process(coordinator).ppid() != raylet_of(job.pid(0))
+    assert raylet_above(coordinator).pid != raylet_of(job.pid(0))
     with without_copy(job):
         kill(raylet_of(job.pid(0)))
         kill(coordinator)

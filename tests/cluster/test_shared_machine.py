@@ -54,7 +54,7 @@ def test_a_job_spans_two_workers_and_a_new_one_is_cordoned_like_its_machine(tmp_
         assert listed() == [("gpu-1", "schedulable")] * 2
         assert wait_for("the cost of a failure", lambda: job.get()["node_loss"])["shares_machine"]
         server.start_monitor("gpu-1")
-        assert all(any("NodeMonitor" in " ".join(child.cmdline()) for child in raylet.children()) for raylet in raylets)
+        assert all(any("NodeMonitor" in " ".join(child.cmdline()) for child in raylet.children(recursive=True)) for raylet in raylets)
 
         server.post("/nodes/gpu-1/cordon", {"reason": "a new fan"}).raise_for_status()
         raylets[1].kill()  # its worker starts another

@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.cluster.conftest import SCRIPTS, Server, agent_of, running_for_users, wait_for
+from tests.cluster.conftest import SCRIPTS, Server, agent_of, raylet_above, running_for_users, wait_for
 from tests.cluster.moving import assert_replaced, finish
 from tests.users import needs_root
 from workers.system import memory_limits
@@ -42,7 +42,7 @@ def test_a_free_node_takes_over_without_an_import(tmp_path: Path) -> None:
 
         before, rank = set(psutil.pids()), psutil.Process(job.pid(1))
         old = {psutil.Process(job.pid(number)).parents()[2] for number in (0, 1)}
-        raylet = agent_of(rank.pid).parent()
+        raylet = raylet_above(agent_of(rank.pid).pid)
         for process in (raylet, *raylet.children(recursive=True), rank):
             with suppress(psutil.NoSuchProcess):
                 process.kill()

@@ -10,7 +10,9 @@ import logging
 import os
 import time
 
+from keepstep.launcher.process_tree import os_state
 from workers.agent.links import silence_limit
+from workers.agent.ray_settings import find_raylet
 from workers.system.background import in_thread
 from workers.system.clock import seconds_since_boot
 
@@ -33,7 +35,7 @@ class Leader:
         self.term = 0
         self._node_id = node_id
         self._last_contact, self._last_contact_awake = seconds_since_boot(), time.monotonic()
-        self._raylet = os.getppid()
+        self._raylet = find_raylet()
         self._cut_off_s = silence_limit(CUT_OFF_S)
 
     def accept(self, term: int) -> None:
@@ -47,7 +49,7 @@ class Leader:
         """Return once there is no leader, or our raylet has ended."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            if os.getppid() != self._raylet or time.monotonic() - self._last_contact_awake > LEADERLESS_S or await self._is_cut_off():
+            if _has_ended(self._raylet) or time.monotonic() - self._last_contact_awake > LEADERLESS_S or await self._is_cut_off():
                 return
 
     @property
@@ -74,3 +76,13 @@ class Leader:
             if confirmed:
                 return False
         return self._silent_s > self._cut_off_s
+
+
+def _has_ended(pid: int) -> bool:
+    if state := os_state(pid):
+        return state == "Z"
+    try:
+        os.getpgid(pid)  # /proc may hide the processes of other users
+    except ProcessLookupError:
+        return True
+    return False

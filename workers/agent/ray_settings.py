@@ -1,7 +1,7 @@
 """Undo what Ray changes in its workers, because ranks would inherit it.
 
-Ray makes the kernel kill its workers first when memory runs out, and may lower their priority. The raylet, our parent, still has the normal
-values. The agent uses them too: with a higher score than its ranks, it would be killed in their place.
+Ray makes the kernel kill its workers first when memory runs out, and may lower their priority. The raylet still has the normal values.
+The agent uses them too: with a higher score than its ranks, it would be killed in their place.
 """
 
 from __future__ import annotations
@@ -11,15 +11,22 @@ import os
 import resource
 from pathlib import Path
 
+RAYLET_PID = "RAY_RAYLET_PID"  # Ray sets it in each worker
+
+
+def find_raylet() -> int:
+    """In a Ray worker, return the pid of its raylet. A worker template may stand between the two."""
+    return int(os.environ.get(RAYLET_PID) or os.getppid())
+
 
 def copy_parent_settings(pid: int = 0) -> None:
-    """Give ``pid`` (0: this process) our parent's out-of-memory score, niceness and limits, as far as the kernel permits."""
-    parent = os.getppid()
+    """Give ``pid`` (0: this process) the raylet's out-of-memory score, niceness and limits, as far as the kernel permits."""
+    raylet = find_raylet()
     with contextlib.suppress(OSError):
-        Path(f"/proc/{pid or 'self'}/oom_score_adj").write_text(Path(f"/proc/{parent}/oom_score_adj").read_text())
+        Path(f"/proc/{pid or 'self'}/oom_score_adj").write_text(Path(f"/proc/{raylet}/oom_score_adj").read_text())
     with contextlib.suppress(OSError):
-        os.setpriority(os.PRIO_PROCESS, pid, os.getpriority(os.PRIO_PROCESS, parent))
+        os.setpriority(os.PRIO_PROCESS, pid, os.getpriority(os.PRIO_PROCESS, raylet))
     for name in filter(lambda name: name.startswith("RLIMIT_"), dir(resource)):
         limit = getattr(resource, name)
         with contextlib.suppress(OSError, ValueError):
-            resource.prlimit(pid, limit, resource.prlimit(parent, limit))
+            resource.prlimit(pid, limit, resource.prlimit(raylet, limit))

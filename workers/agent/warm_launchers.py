@@ -40,7 +40,7 @@ from keepstep.protocol.messages import (
     encode,
 )
 from workers.agent.rank_environment import node_environment
-from workers.agent.ray_settings import copy_parent_settings
+from workers.agent.ray_settings import copy_parent_settings, find_raylet
 from workers.agent.warm_inventory import find_process, last_use, trim_launchers
 from workers.contract.group_spec import GroupSpec
 from workers.preparation.runtime import NODE_RUNTIME, Runtime
@@ -109,7 +109,7 @@ def register_node(folder: Path) -> None:
     """Let the warm launchers in ``folder`` live as long as our parent, the raylet. Raises OSError."""
     make_private(folder)
     make_private(folder / RAYLETS)
-    (folder / RAYLETS / str(os.getppid())).touch()
+    (folder / RAYLETS / str(find_raylet())).touch()
 
 
 def _digest(*values: str | None) -> str:

@@ -1,11 +1,24 @@
-"""Ray imports this in each new worker. It does the slow part of becoming an agent or a coordinator while the worker is still idle."""
+"""The slow part of becoming an agent or a coordinator. A node's worker template imports this, or else each new worker of Ray.
+
+All forks of a template share what these imports compute. So keep ids, keys and the state of the node out of module variables.
+"""
 
 import gc
+import os
 
-import fsspec  # noqa: F401
+from fsspec import config
 from ray._private.worker import global_worker
 
 import workers.coordinator.actor  # noqa: F401
 
+
+def _read_storage_settings() -> None:
+    """Read fsspec's files again, because they may have a newer login."""
+    config.conf.clear()
+    config.set_conf_files(config.conf_dir, config.conf)
+    config.set_conf_env(config.conf)
+
+
+os.register_at_fork(after_in_child=_read_storage_settings)
 global_worker.get_serialization_context()  # imports pydantic and pyarrow
 gc.freeze()  # or each full collection would scan all modules again

@@ -20,8 +20,10 @@ import psutil
 
 from keepstep.client.errors import SettingsError
 from keepstep.units import format_names
+from orchestrator.adapters.ray.cluster_processes import is_running
 from orchestrator.adapters.ray.existing import Existing
 from workers.agent.parking import SnapshotParking
+from workers.agent.ray_settings import RAYLET_PID
 from workers.contract.names import JOB
 from workers.system.background import start_thread
 from workers.system.processes import AGENT_MARK, group_processes, read_variable
@@ -85,7 +87,9 @@ def _has_worker(pid: int) -> bool:
     """Return whether a job's process belongs to a node that still runs. Its mark proves nothing: it may be a leftover, or forged."""
     with suppress(psutil.Error, ValueError, OverflowError):
         agent = psutil.Process(int(read_variable(pid, AGENT_MARK) or ""))
-        return any(above.name() == "raylet" and above.uids().real == os.getuid() for above in agent.parents())
+        named = read_variable(agent.pid, RAYLET_PID)  # after its worker template has died, an agent is no longer below its raylet
+        candidates = [psutil.Process(int(named))] if named else agent.parents()
+        return any(one.name() == "raylet" and one.uids().real == os.getuid() and is_running(one) for one in candidates)
     return False
 
 

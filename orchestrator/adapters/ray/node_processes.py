@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
+from orchestrator.adapters.ray import worker_template
 from orchestrator.errors import Unavailable
 from workers.health.admission import check_versions, own_versions, run_check
 
@@ -52,6 +53,7 @@ def start(outlives_us: bool, **parameters: Any) -> Any:
         include_dashboard=False,
         include_log_monitor=False,  # ranks write their own logs
         no_monitor=True,  # no autoscaler
+        worker_path=worker_template.__file__,
         **parameters,
     )
     return Bare(all_parameters, head="gcs_address" not in parameters, shutdown_at_exit=False, spawn_reaper=not outlives_us)

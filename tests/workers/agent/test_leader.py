@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 
 import pytest
 
 from workers.agent import leader as leading
 from workers.agent.leader import Leader
+from workers.agent.ray_settings import RAYLET_PID
 from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK
 
 
@@ -36,3 +38,17 @@ def test_only_a_node_of_another_machine_can_be_cut_off(monkeypatch: pytest.Monke
         return True
 
     assert asyncio.run(run()) is not is_alone
+
+
+@pytest.mark.parametrize("is_reaped", [False, True])
+def test_an_agent_ends_with_a_raylet_that_is_not_its_parent(monkeypatch: pytest.MonkeyPatch, is_reaped: bool) -> None:
+    monkeypatch.setattr(leading, "CHECK_INTERVAL_S", 0.001)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as raylet:
+        monkeypatch.setenv(RAYLET_PID, str(raylet.pid))
+        leader = Leader("n0")
+        with pytest.raises(TimeoutError):
+            asyncio.run(asyncio.wait_for(leader.lost(), 0.02))
+        raylet.kill()
+        if is_reaped:
+            raylet.wait()
+        asyncio.run(asyncio.wait_for(leader.lost(), leading.CUT_OFF_S))

@@ -1,0 +1,153 @@
+"""The program that a raylet runs for each new Ray worker. It saves that worker a second of imports.
+
+The first such process imports Ray and our actors, and stays as the node's template. Each later one lets the template fork, and exits.
+The fork becomes the worker: Ray knows it by the id in its arguments.
+
+- A template never connects to Ray and never sees a job, so nothing of one job can reach the next.
+- It forks only for a process with its own user and environment, and only while its modules are unchanged.
+- No worker depends on it. Without a template, a worker imports everything itself.
+
+Each import at the top of this file delays every worker.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import socket
+import struct
+import sys
+
+RAY_WORKER = "ray._private.workers.default_worker"
+PRELOAD = "workers.coordinator.preload"
+FORK_S = 5.0  # then a worker starts without the template
+_OFFER, _ACCEPT = b"?", b"!"  # so that a late fork does not become a second worker with the same id
+_PR_SET_PDEATHSIG = 1
+
+
+def main() -> None:
+    sys.path[:] = [folder for folder in sys.path if folder != os.path.dirname(os.path.realpath(__file__))]
+    node = next(word for word in sys.argv if word.startswith("--node-id=")).partition("=")[2]
+    become_worker(f"\0keepstep-workers-{node}", PRELOAD)
+    import runpy
+
+    runpy.run_module(RAY_WORKER, run_name="__main__")
+
+
+def become_worker(address: str, preload: str) -> None:
+    """Return in exactly one process, which has our ``sys.argv``: a fork of the template at ``address``, or else this one."""
+    for _ in range(2):  # an outdated template gives up its address instead of forking
+        listener = _listen(address)
+        if listener is not None:
+            with listener:
+                _run_template(listener, preload)
+            return
+        try:
+            if _request_fork(address):
+                os._exit(0)
+        except OSError:
+            return
+
+
+def _listen(address: str) -> socket.socket | None:
+    """Return None if the address is taken."""
+    listener = socket.socket(socket.AF_UNIX)
+    try:
+        listener.bind(address)
+        listener.listen()
+    except OSError:
+        listener.close()
+        return None
+    return listener
+
+
+def _request_fork(address: str) -> bool:
+    """Return whether a fork has taken our place. Raises OSError."""
+    with socket.socket(socket.AF_UNIX) as template:
+        template.settimeout(FORK_S)
+        template.connect(address)
+        _find_peer(template)
+        return template.recv(1) == _OFFER and template.send(_ACCEPT) == 1
+
+
+def _run_template(listener: socket.socket, preload: str) -> None:
+    """Import, then fork our own worker and all later ones. Returns only in the forks."""
+    import ctypes
+    import signal
+
+    raylet = os.getppid()
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # forks don't inherit this
+    if os.getppid() != int(os.environ.get("RAY_RAYLET_PID", raylet)):
+        os._exit(1)  # the raylet has ended already
+    environment = _read_words("self", "environ")
+    gc.disable()  # imports leave little garbage
+    __import__(preload)
+    gc.enable()
+    stamps = _stamp_modules()
+    inherited = signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the workers
+    if os.fork():
+        sys.argv[1:] = _serve(listener, environment, stamps)
+    signal.signal(signal.SIGCHLD, inherited)
+    os.setpgid(0, 0)  # Ray may kill a worker's whole process group
+
+
+def _serve(listener: socket.socket, environment: list[str], stamps: dict[str, int | None]) -> list[str]:
+    """Fork for each request. Returns only in the forks, with their arguments."""
+    program_words = len(sys.orig_argv) - len(sys.argv) + 1
+    while True:
+        with listener.accept()[0] as request:
+            try:
+                pid = _find_peer(request)
+                wanted, arguments = _read_words(pid, "environ"), _read_words(pid, "cmdline")[program_words:]
+                if wanted != environment or any(_stamp(path) != stamp for path, stamp in stamps.items()):
+                    listener.close()
+                    break
+                if os.fork():
+                    continue
+            except OSError:
+                continue
+            listener.close()
+            if not _is_accepted(request):
+                os._exit(0)
+            return arguments
+    try:
+        os.wait()  # for all workers, so that they stay below their raylet
+    finally:
+        os._exit(0)
+
+
+def _is_accepted(request: socket.socket) -> bool:
+    try:
+        request.send(_OFFER)
+        return request.recv(1) == _ACCEPT
+    except OSError:
+        return False
+
+
+def _find_peer(connection: socket.socket) -> int:
+    """Return the pid of the other end. Raises PermissionError if it has another user."""
+    pid, uid, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    if uid != os.geteuid():
+        raise PermissionError(f"process {pid} belongs to user {uid}")
+    return int(pid)
+
+
+def _read_words(pid: int | str, name: str) -> list[str]:
+    with open(f"/proc/{pid}/{name}", "rb") as file:
+        return os.fsdecode(file.read()).split("\0")[:-1]
+
+
+def _stamp_modules() -> dict[str, int | None]:
+    paths = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
+    return {path: _stamp(path) for path in (*paths, *sys.path) if path}  # a folder shows new packages
+
+
+def _stamp(path: str) -> int | None:
+    try:
+        return os.stat(path).st_ctime_ns
+    except OSError:
+        return None
+
+
+if __name__ == "__main__":
+    main()
