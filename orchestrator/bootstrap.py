@@ -178,14 +178,15 @@ def assemble(
     )  # fmt: skip
     leadership = Leadership(leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole)
     projects = Projects(store, wake, places, unix_users)
+    measurements = Measurements(store, costs, folder_of)
+    set_loop = SetLoop(store, service, measurements, costs, clock, lambda: leadership.fence, wake)
     reconciler = Reconciler(
         store, groups, nodes, clock, places, wake, leadership, secrets, inventory.settle,
         ranks_may_outlive_ray=ranks_may_outlive_ray, node_pass=NodePass(store.nodes, monitors, clock, wake, proofs=proofs), rules=rules,
-        with_user=unix_users.with_user, cost_pass=CostPass(store.limits, costs),
+        with_user=unix_users.with_user, cost_pass=CostPass(store.limits, costs), member_ended=set_loop.hurry,
         warm_up_pass=WarmUpPass(warm_ups, warm_frameworks, places, secrets, unix_users.with_user) if warm_ups and warm_frameworks else None,
     )  # fmt: skip
-    measurements = Measurements(store, costs, folder_of)
-    sets = Reports(store, costs, measurements), SetLoop(store, service, measurements, costs, clock, lambda: leadership.fence, wake)
+    sets = Reports(store, costs, measurements), set_loop
     profiles, node_service = Profiles(groups, clock, folder_of), NodeService(store.nodes, nodes, clock, wake)
     return Control(
         service, node_service, reconciler, leadership, leases, store, bundles, places, clock, costs, profiles, groups,

@@ -86,6 +86,7 @@ class Reconciler:
         with_user: WithUser = lambda spec: spec,
         cost_pass: CostPass | None = None,
         warm_up_pass: WarmUpPass | None = None,
+        member_ended: Callable[[], None] = lambda: None,
     ) -> None:
         """``settle``, ``submit``, ``with_user``: see Executor. ``ranks_may_outlive_ray``: see Observer. ``node_pass``: None: no rules."""
         self._store, self._clock, self._roots, self._wake, self._lease = store, clock, roots, wake, lease
@@ -106,6 +107,7 @@ class Reconciler:
         self._cost_pass = cost_pass
         self._resting = RestingJobs()
         self._warm_up_pass = warm_up_pass
+        self._member_ended = member_ended
         self._thread: threading.Thread | None = None
         self._stopping = threading.Event()
         self._errors = 0
@@ -227,6 +229,8 @@ class Reconciler:
                 if step.changed and not step.explanation_only:
                     self._store.save_step(step, fence)
                     log_events(*step.events)
+                    if step.job.member_of and step.job.state.final:
+                        self._member_ended()
                 done.append(step)
             except Conflict:
                 conflicts += 1

@@ -123,11 +123,19 @@ class SetLoop:
         self._clock, self._fence, self._wake = clock, fence, wake
         self._reads: dict[str, _Reads] = {}
         self._conclusions = _Conclusions()
-        self._stopping = threading.Event()
+        self._stopping, self._due = threading.Event(), threading.Event()
         self.errors = 0
 
     def running(self, wait_s: float) -> AbstractContextManager[None]:
-        return looping("sets", self._run, self._stopping.set, wait_s)
+        return looping("sets", self._run, self._stop, wait_s)
+
+    def hurry(self) -> None:
+        """Start the next pass early, because a member has ended and the next one may start."""
+        self._due.set()
+
+    def _stop(self) -> None:
+        self._stopping.set()
+        self._due.set()
 
     def once(self) -> bool:
         """Run one pass if this server leads. Return whether any set is active. Raises Unavailable, LeaseLost."""
@@ -149,8 +157,7 @@ class SetLoop:
         return bool(sets)
 
     def _run(self) -> None:
-        pause = 0.0
-        while not self._stopping.wait(pause):
+        while not self._stopping.is_set():
             began, busy = time.thread_time(), False
             try:
                 busy = self.once()
@@ -158,7 +165,10 @@ class SetLoop:
                 _log.warning("a pass over the sweeps and studies failed; retrying in %g s: %s", IDLE_S, error)
             except Exception:
                 _log.exception("a pass over the sweeps and studies failed; retrying in %g s", IDLE_S)
-            pause = max(BUSY_S if busy else IDLE_S, 4 * (time.thread_time() - began))  # the reconciler and the API share the interpreter
+            rest_s = 4 * (time.thread_time() - began)  # the reconciler and the API share the interpreter
+            self._stopping.wait(rest_s)
+            self._due.wait(max(0.0, (BUSY_S if busy else IDLE_S) - rest_s))
+            self._due.clear()
 
     def _advance(self, job: Job, parents: Mapping[str, Parent], projects: Mapping[str, Project], fence: int) -> None:
         roster, now = self._observe(job), self._clock.now()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from dataclasses import replace
 from itertools import count
@@ -21,6 +22,7 @@ from orchestrator.core.states import JobState
 from orchestrator.errors import Refused
 from orchestrator.jobs.sets import Reports
 from orchestrator.jobs.since_backup import update_from_storage
+from tests.orchestrator.control_plane import Place
 from tests.orchestrator.sets.conftest import Lab
 from workers.contract.messages import Origin
 from workers.metrics.history import History
@@ -239,3 +241,14 @@ def test_a_restored_database_knows_the_folders_of_members(lab: Lab, tmp_path: Pa
     job = lab.until(sweep(lab, 2, 20))
     found = update_from_storage(lab.store, str(tmp_path), lab.lease.fence or 0)
     assert (len(lab.members(job)), found.unknown, found.missing) == (2, [], [])
+
+
+@pytest.mark.slow
+def test_the_next_member_waits_for_no_timer(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("orchestrator.loop.set_loop.BUSY_S", 3600)
+    lab.loop = lab.reconciler(member_ended=lab.sets.hurry)
+    job, deadline = sweep(lab, 3, 2, max_parallel=1), time.monotonic() + 60
+    with lab.sets.running(60):
+        while len(lab.members(job)) < 3:
+            assert time.monotonic() < deadline
+            Place.look(lab)  # without a pass over the sets
