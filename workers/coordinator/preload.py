@@ -3,10 +3,12 @@
 All forks of a template share what these imports compute. So keep ids, keys and the state of the node out of module variables.
 """
 
+import argparse  # noqa: F401
 import gc
 import os
 
 from fsspec import config
+from ray._common.usage import usage_lib  # noqa: F401, Ray imports this and argparse when a worker connects
 from ray._private.worker import global_worker
 
 import workers.coordinator.actor  # noqa: F401

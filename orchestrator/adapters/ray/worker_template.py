@@ -23,6 +23,7 @@ PRELOAD = "workers.coordinator.preload"
 FORK_S = 5.0  # then a worker starts without the template
 _OFFER, _ACCEPT = b"?", b"!"  # so that a late fork does not become a second worker with the same id
 _PR_SET_PDEATHSIG = 1
+Stamp = tuple[int, int, int] | None  # of a file; None if it is missing
 
 
 def main() -> None:
@@ -79,7 +80,7 @@ def _run_template(listener: socket.socket, preload: str) -> None:
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # forks don't inherit this
     if os.getppid() != int(os.environ.get("RAY_RAYLET_PID", raylet)):
         os._exit(1)  # the raylet has ended already
-    environment = _read_words("self", "environ")
+    environment = set(_read_words("self", "environ"))  # the raylet shuffles them
     gc.disable()  # imports leave little garbage
     __import__(preload)
     gc.enable()
@@ -91,7 +92,7 @@ def _run_template(listener: socket.socket, preload: str) -> None:
     os.setpgid(0, 0)  # Ray may kill a worker's whole process group
 
 
-def _serve(listener: socket.socket, environment: list[str], stamps: dict[str, int | None]) -> list[str]:
+def _serve(listener: socket.socket, environment: set[str], stamps: dict[str, Stamp]) -> list[str]:
     """Fork for each request. Returns only in the forks, with their arguments."""
     program_words = len(sys.orig_argv) - len(sys.argv) + 1
     while True:
@@ -99,7 +100,7 @@ def _serve(listener: socket.socket, environment: list[str], stamps: dict[str, in
             try:
                 pid = _find_peer(request)
                 wanted, arguments = _read_words(pid, "environ"), _read_words(pid, "cmdline")[program_words:]
-                if wanted != environment or any(_stamp(path) != stamp for path, stamp in stamps.items()):
+                if set(wanted) != environment or any(_stamp(path) != stamp for path, stamp in stamps.items()):
                     listener.close()
                     break
                 if os.fork():
@@ -137,16 +138,17 @@ def _read_words(pid: int | str, name: str) -> list[str]:
         return os.fsdecode(file.read()).split("\0")[:-1]
 
 
-def _stamp_modules() -> dict[str, int | None]:
+def _stamp_modules() -> dict[str, Stamp]:
     paths = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
     return {path: _stamp(path) for path in (*paths, *sys.path) if path}  # a folder shows new packages
 
 
-def _stamp(path: str) -> int | None:
+def _stamp(path: str) -> Stamp:
     try:
-        return os.stat(path).st_ctime_ns
+        info = os.stat(path)
     except OSError:
         return None
+    return info.st_ino, info.st_size, info.st_mtime_ns
 
 
 if __name__ == "__main__":

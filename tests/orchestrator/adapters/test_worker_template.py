@@ -50,6 +50,7 @@ class Raylet:
         self._started: list[subprocess.Popen[bytes]] = []
 
     def start(self, *arguments: str) -> Worker:
+        self.env = dict(reversed(self.env.items()))  # Ray keeps no order
         command = [sys.executable, "-B", "-S", str(self.folder / "worker.py"), *arguments]
         self._started.append(subprocess.Popen(command, env=self.env, stdin=self._input[0], stdout=self._output[1]))
         line = b""
