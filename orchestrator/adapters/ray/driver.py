@@ -63,14 +63,14 @@ def main() -> None:
         from orchestrator.adapters.ray.nodes import RayNodes
         from orchestrator.adapters.ray.warm_ups import RayWarmUps
 
-        activity = threading.Event()  # see IdleWorkers
+        activity, job_ends = threading.Event(), threading.Event()  # see IdleWorkers
         groups = RayGroups(partial(_report_news, responses, activity), cluster.namespace, here=bool(cluster.here), warm=cluster.warm)
         nodes = RayNodes(SteadyClock(), here=bool(cluster.here))
         calls: dict[str, Callable[..., Any]] = {"nodes": partial(_nodes, nodes), "ask_for": nodes.ask_for}
         calls |= {name: getattr(groups, name) for name in LIMITS_S if name not in calls}
         monitors = RayMonitors(lambda: nodes.listing, activity, here=bool(cluster.here), warm=cluster.warm)
         if cluster.warm.frameworks:
-            IdleWorkers(monitors.are_wanted, activity)
+            IdleWorkers(monitors.are_wanted, activity, job_ends)
             warm_ups = RayWarmUps(cluster.namespace, cluster.warm.frameworks)
             calls |= {name: getattr(warm_ups, name) for name in WARM_UP_LIMITS_S}
             calls["existing"] = lambda: groups.existing(warm_ups.list_groups())
@@ -81,6 +81,8 @@ def main() -> None:
             while True:
                 number, name, arguments = server.recv()
                 pool.submit(_respond, responses, number, calls[name], arguments)
+                if name == "remove":
+                    job_ends.set()
                 if name not in (*FREQUENT, "ask_for"):
                     activity.set()
     except (EOFError, OSError):

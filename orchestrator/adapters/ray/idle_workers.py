@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, NamedTuple
 
 _log = logging.getLogger(__name__)
@@ -44,6 +45,12 @@ def refill(before: Refill, idle: int, used: frozenset[int], has_job: bool, now: 
     return now >= due_at, Refill(now + WORKER_START_S if now >= due_at else due_at, used)
 
 
+def skip_delay(known: Refill, now: float) -> Refill:
+    """Make a refill due that only waits for its job to start. One whose worker may be starting keeps its time. PURE."""
+    is_delayed = known.due_at is not None and known.due_at <= now + REFILL_DELAY_S
+    return known._replace(due_at=now) if is_delayed else known
+
+
 def may_rest(refills: Iterable[Refill], since_event_s: float) -> bool:
     """Return whether the next check can wait for an event. PURE."""
     return since_event_s >= ALERT_S and all(one.due_at is None for one in refills)
@@ -52,10 +59,11 @@ def may_rest(refills: Iterable[Refill], since_event_s: float) -> bool:
 class IdleWorkers:
     """Needs ``session.connect``. ``leads``: whether this server starts the jobs; other servers cannot use its workers.
 
-    Set ``activity`` when a node has joined, or an actor or a task may start."""
+    Set ``activity`` when a node has joined, or an actor or a task may start. Also set ``job_ends`` when a group is removed: the next job
+    may follow at once, so its workers start without delay."""
 
-    def __init__(self, leads: Callable[[], bool], activity: threading.Event) -> None:
-        self._leads, self._activity = leads, activity
+    def __init__(self, leads: Callable[[], bool], activity: threading.Event, job_ends: threading.Event) -> None:
+        self._leads, self._activity, self._job_ends = leads, activity, job_ends
         self._event_at = time.monotonic()
         self._refills: dict[str, Refill] = {}  # by node id
         threading.Thread(target=self._run, name="idle-workers", daemon=True).start()
@@ -68,23 +76,28 @@ class IdleWorkers:
         with ThreadPoolExecutor(8, "idle-workers") as pool:
             while True:
                 self._wait_for_check()
+                tend = partial(self._tend, at_once=self._job_ends.is_set())
+                self._job_ends.clear()
                 try:
                     nodes = {node["NodeID"]: node for node in ray.nodes() if node["Alive"]} if self._leads() else {}
-                    self._refills = dict(zip(nodes, pool.map(self._tend, nodes.values()), strict=True))
+                    self._refills = dict(zip(nodes, pool.map(tend, nodes.values()), strict=True))
                 except Exception:
                     _log.exception("starting idle workers failed; retrying")
                     time.sleep(WORKER_START_S)
 
     def _wait_for_check(self) -> None:
-        time.sleep(max(CHECK_S, len(self._refills) / NODES_PER_S))
+        least_s = len(self._refills) / NODES_PER_S
+        time.sleep(least_s)
+        self._job_ends.wait(max(0.0, CHECK_S - least_s))
         if may_rest(self._refills.values(), time.monotonic() - self._event_at):
             self._activity.wait(QUIET_CHECK_S - CHECK_S)
         if self._activity.is_set():
             self._activity.clear()
             self._event_at = time.monotonic()
 
-    def _tend(self, node: dict[str, Any]) -> Refill:
-        return _refill_node(node, self._refills.get(node["NodeID"], Refill()))
+    def _tend(self, node: dict[str, Any], at_once: bool) -> Refill:
+        known = self._refills.get(node["NodeID"], Refill())
+        return _refill_node(node, skip_delay(known, time.monotonic()) if at_once else known, at_once=at_once)
 
 
 def add_worker(node_id: str, cancelled: threading.Event) -> None:
@@ -97,7 +110,7 @@ def add_worker(node_id: str, cancelled: threading.Event) -> None:
         known = _refill_node(node, known, reserved=1)
 
 
-def _refill_node(node: dict[str, Any], known: Refill, reserved: int = 0) -> Refill:
+def _refill_node(node: dict[str, Any], known: Refill, reserved: int = 0, at_once: bool = False) -> Refill:
     """Apply ``refill`` to the unused workers beyond the ``reserved`` ones, once those exist."""
     import ray
     from ray._common.network_utils import build_address
@@ -116,7 +129,7 @@ def _refill_node(node: dict[str, Any], known: Refill, reserved: int = 0) -> Refi
             used, has_job = frozenset(one.pid for one in ours if one.num_executed_tasks), any(one.used_resources for one in ours)
             if (idle := len(ours) - len(used) - reserved) < 0:
                 return known
-            start, known = refill(known, idle, used, has_job, time.monotonic())
+            start, known = refill(known, idle, used, has_job and not at_once, time.monotonic())
             if start:
                 request = PrestartWorkersRequest(language=PYTHON, job_id=job, keep_alive_duration_secs=KEEP_S, num_workers=1)
                 raylet.PrestartWorkers(request, timeout=CALL_S)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray.idle_workers import ALERT_S, REFILL_DELAY_S, WORKER_START_S, Refill, may_rest, refill
+from orchestrator.adapters.ray.idle_workers import ALERT_S, REFILL_DELAY_S, WORKER_START_S, Refill, may_rest, refill, skip_delay
 from orchestrator.settings import load
 from workers.contract.health import WarmPolicy
 
@@ -41,3 +41,12 @@ def test_the_setting(tmp_path: Path) -> None:
     assert load(tmp_path, warm_frameworks="off").warm == WarmPolicy(())
     with pytest.raises(SettingsError, match=r"warm_frameworks: .*must be auto, all, off, or some of pytorch,"):
         load(tmp_path, warm_frameworks="torch")
+
+
+def test_the_end_of_a_job_skips_the_delay_but_starts_no_second_worker() -> None:
+    used = frozenset({7})
+    starts, known = refill(Refill(), 0, used, True, 0.0)
+    assert not starts
+    for now, expected in ((1.0, True), (1.1, False)):
+        starts, known = refill(skip_delay(known, now), 0, used, False, now)
+        assert starts == expected
