@@ -20,7 +20,7 @@ import sys
 
 RAY_WORKER = "ray._private.workers.default_worker"
 PRELOAD = "workers.coordinator.preload"
-FORK_S = 5.0  # then a worker starts without the template
+FORK_S = 30.0  # the template may still import; then a worker starts without it
 _OFFER, _ACCEPT = b"?", b"!"  # so that a late fork does not become a second worker with the same id
 _PR_SET_PDEATHSIG = 1
 Stamp = tuple[int, int, int] | None  # of a file; None if it is missing
