@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.snapshot.reclaiming import reclaim
 from keepstep.snapshot.room import MARGIN, free_bytes
 from keepstep.snapshot.slots import SLOTS
 from keepstep.snapshot.tree import StateError
@@ -31,6 +32,7 @@ class NoRoomForSnapshots(StateError):
 def slots_that_fit(shm: Path, size: int, local_ranks: int) -> int:
     """Return how many slots of ``size`` bytes each local rank may have, at most SLOTS, including existing ones. Raises OSError."""
     each = size * max(1, local_ranks)
+    reclaim(shm, (SLOTS * each - _count_held(shm)) * MARGIN)
     return min(SLOTS, int(_room(shm) // each)) or int(_room(shm, evict=True) >= each)  # without any slot, the job would fail
 
 
@@ -40,18 +42,24 @@ def check_room_for_parity(shm: Path, sizes: Mapping[int, int], parity: int) -> N
     Without a second slot, any failure would go back to a checkpoint. Without parity, only the loss of a node does."""
     files = NodeFiles(shm)
     slots = sum(size * max(0, 2 - sum(files.snapshot(rank, slot).exists() for slot in range(SLOTS))) for rank, size in sizes.items())
-    if (missing := (slots + parity) * MARGIN - free_bytes(shm)) > 0:
+    wanted = (slots + parity) * MARGIN
+    if (missing := wanted - reclaim(shm, wanted)) > 0:
         remedy = f"Enlarge shared memory ({shm.parent}) and the memory limit, or use more nodes"
         raise StateError(f"a node lacks {math.ceil(missing / 2**20):,} MiB of memory for it. {remedy}")
 
 
 def _room(shm: Path, evict: bool = False) -> float:
+    held = _count_held(shm)
+    return free_bytes(shm, evict) / MARGIN + held
+
+
+def _count_held(shm: Path) -> int:
     held = 0
     for slot in shm.glob(NodeFiles(shm).snapshot("*", "*").name):
         with contextlib.suppress(FileNotFoundError):  # its rank has just dropped it
             status = slot.stat()
             held += max(status.st_size, status.st_blocks * 512)  # while its rank allocates it, only the blocks grow
-    return free_bytes(shm, evict) / MARGIN + held
+    return held
 
 
 def no_room(shm: Path, size: int, local_ranks: int, error: OSError | None = None) -> NoRoomForSnapshots:

@@ -16,7 +16,8 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.snapshot.format import NodeShare
-from keepstep.snapshot.room import fullest_percent
+from keepstep.snapshot.reclaiming import REQUEST, WAIT_S, listen_for_jobs
+from keepstep.snapshot.room import free_bytes, fullest_percent
 from keepstep.snapshot.slots import copy_path, slot_path
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.isolation import isolate
@@ -69,7 +70,9 @@ class CopyHolder:
             self.store.serve(self.port)
             serve(self.port, MemorySource(self.shm))
             serve_sketches(self.port, self.shm)
-        self._tasks = [asyncio.create_task(work) for work in (self.port.serve(), self._watch_memory(), self._exit_without_leader())]
+        self._closed = asyncio.Event()
+        works = (self.port.serve(), self._watch_memory(), self._serve_jobs(), self._exit_without_leader())
+        self._tasks = [asyncio.create_task(work) for work in works]
 
     async def follow(self, term: int) -> Found:
         previous_term = self.leader.term
@@ -164,6 +167,25 @@ class CopyHolder:
             await asyncio.sleep(MEMORY_POLL_S)
         await asyncio.to_thread(self.store.give_way, f"its memory or its shared memory is {percent:.0f} % full")
 
+    async def _serve_jobs(self) -> None:
+        """See ``keepstep.snapshot.reclaiming``."""
+        try:
+            with contextlib.closing(await asyncio.start_unix_server(self._answer_job, sock=listen_for_jobs())):
+                await self._closed.wait()
+        except OSError as error:
+            self._problem = self._problem or f"it could not give way to jobs: {error}"
+            self._changed()
+
+    async def _answer_job(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
+            async with asyncio.timeout(2 * WAIT_S):
+                (wanted,) = REQUEST.unpack(await reader.readexactly(REQUEST.size))
+                if wanted <= free_bytes(self.shm.parent):  # the job has hit a limit of its own
+                    return
+                if self.store.shortage is None:
+                    await asyncio.to_thread(self.store.give_way, "a job needs its memory")
+                await self._closed.wait()
+
     async def _exit_without_leader(self) -> None:
         await self.leader.lost()
         try:
@@ -174,3 +196,4 @@ class CopyHolder:
     async def _close(self) -> None:
         await asyncio.to_thread(self.store.seal)
         await asyncio.to_thread(remove_folders, f"{self.spec.key}.{self.index}")
+        self._closed.set()

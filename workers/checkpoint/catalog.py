@@ -42,7 +42,8 @@ from keepstep.snapshot.format import (
     parse_manifest,
     parse_name,
 )
-from keepstep.snapshot.room import MARGIN, free_bytes
+from keepstep.snapshot.reclaiming import reclaim
+from keepstep.snapshot.room import MARGIN
 from keepstep.snapshot.tree import StateError
 from workers.checkpoint.frozen_files import FrozenFiles, frozen_url, remove_unneeded
 from workers.checkpoint.imported import CheckpointFolder, OpenBundles, open_checkpoint
@@ -246,8 +247,8 @@ def stage(
         manifest = read_manifest(folder)[0]
         check_ranks(manifest, world_size)
         contents, share = contents_of(folder, manifest), share_of(ranks, world_size, manifest.world_size)
-        needed, free = round(MARGIN * size_of_share(contents, share)), free_bytes(shm)
-        if needed > free:
+        needed = round(MARGIN * size_of_share(contents, share))
+        if needed > (free := reclaim(shm, needed)):
             more = "enlarge shared memory or the memory limit, or use more nodes"
             raise NoRoom(f"it needs {needed} bytes in {shm}, but only {free} are free; {more}")
         new_folder = Path(tempfile.mkdtemp(prefix=f".{name}.", dir=shm))  # its own name, because an earlier call may still hang in storage

@@ -316,7 +316,12 @@ class Group:
         """Whether the final checkpoint is tried until storage accepts it. A job that should make room trains on instead."""
         if self.end is not None:
             return self.end.will_resume
-        return self.stage is Stage.FINISHING or self.outcome is not None or self.roster.vacate is None
+        return self.stage is Stage.FINISHING or self.outcome is not None or self.roster.vacate is None or self.has_only_copy
+
+    @property
+    def has_only_copy(self) -> bool:
+        """Whether the job's only node is lost, and it wants another one for the state on its copy holder."""
+        return self.roster.needs_copy and len(self.roster.lost) == len(self.spec.nodes) == 1 and not self.roster.vacates
 
     def with_roster(self, **changes: Any) -> Group:
         return replace(self, roster=replace(self.roster, **changes))

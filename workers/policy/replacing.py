@@ -26,6 +26,7 @@ from workers.policy.checkpointing import busy
 from workers.policy.copy_holding import must_save_copy
 from workers.policy.ending import STOP_LIMIT_S, lose_group
 from workers.policy.failing import fail, lose_for, node_names, node_verdict, not_ready
+from workers.policy.final_checkpoint import save_last
 from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, Recovery, Stage, Turn
 from workers.policy.incidents import amend, new_incident, put
 from workers.policy.lineup import Lineup, best_lineup, shun, sizes
@@ -56,10 +57,30 @@ def after_loss(group: Group, seen: Observation, now: float) -> Turn:
         return lose_for(group, now, verdict, verdict.node, Reason.NODE_LOST, f"{evidence}, so the job needs other nodes")
     if group.recovery is None:
         return fail(group, now, verdict)
-    if must_save_copy(group, now):
-        text = f"{evidence}, and the node with the copy of its state cannot keep that, so the job saves it and waits for a node"
-        return lose_group(group, now, Reason.NODE_LOST, text)
+    if must_save_copy(group, now) and not _has_node_before_storage(group, now):
+        return _stop_waiting(group, now, f"{evidence}, and the node with the copy of its state cannot keep that")
     return replace_nodes(group if group.stage is Stage.REPLACING else group.go(Stage.REPLACING, now), seen, now)
+
+
+def _stop_waiting(group: Group, now: float, why: str) -> Turn:
+    """A copy is saved before the group has an outcome, because only then can it still get a node."""
+    return group.go(Stage.SAVING, now) if group.has_only_copy else lose_group(group, now, Reason.NODE_LOST, why)
+
+
+def save_copy(group: Group, seen: Observation, now: float) -> Turn:
+    """End the attempt once the holder has saved its copy. While it cannot, take a node that comes."""
+    if _has_node_before_storage(group, now) and not busy(seen):
+        return group.go(Stage.REPLACING, now)
+    if isinstance(last := save_last(group, seen, now), tuple):
+        return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
+    limit = f"within timeouts.replace_s = {group.spec.timeouts.replace_s:g} s"
+    when = "before the copy of its state had to give way" if group.roster.copy.must_go else limit
+    text = f"the job has lost node {group.spec.nodes[0].label}, and no replacement was ready {when}, so it waits for a node"
+    return replace(lose_group(group, now, Reason.NODE_LOST, text).group, since=group.since)
+
+
+def _has_node_before_storage(group: Group, now: float) -> bool:
+    return group.storage_wait is not None and best_lineup(group, now) is not None
 
 
 def _has_lost_all_snapshots(group: Group) -> bool:
@@ -114,7 +135,7 @@ def replace_nodes(group: Group, seen: Observation, now: float) -> Turn:
     enough_coming = len(group.spec.nodes) - len(lost) + len(group.roster.spares) >= sizes(group)[-1]
     if lineup is None and waited_s > limit_s and not enough_coming:
         text = f"no replacement was free within timeouts.replace_s = {limit_s:g} s, so the job frees its other nodes"
-        return lose_group(group, now, Reason.NODE_LOST, text)
+        return _stop_waiting(group, now, text)
     return Decision(group, (), "WaitingForReplacement", now + REPEAT_S)
 
 

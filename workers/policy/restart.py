@@ -58,7 +58,7 @@ from workers.policy.outputs import await_outputs
 from workers.policy.own_checkpoints import blame_checkpoint
 from workers.policy.protection import judge_protection, remember_protection
 from workers.policy.repeating import find_wrong_ending, release_held, warn_if_interrupted
-from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
+from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes, save_copy
 from workers.policy.replicas import compare_replicas, repair_replicas, separate_replicas
 from workers.policy.restoring import locate, stage
 from workers.policy.rollback import finish_rollback
@@ -67,7 +67,7 @@ from workers.policy.serving import needed, restart_after, tend_restarts
 from workers.policy.shutdowns import follow_shutdowns, has_own_progress, must_save_now, would_strand_files
 from workers.policy.starting_over import remember_later_stage, remember_start
 from workers.policy.storage_wait import await_storage, blame_storage
-from workers.policy.vacating import save_and_vacate, started_small, too_few_nodes
+from workers.policy.vacating import at_rung, save_and_vacate, started_small, too_few_nodes
 from workers.policy.verdict import failed, judge, judge_success, judge_unseen_files, only_secondary, secondary
 from workers.policy.verification import complete_incidents, is_needless_jump, judge_resume
 from workers.policy.watching import has_served, report_nonfinite, settled, training_since
@@ -333,7 +333,9 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
 
 
 def _save(group: Group, seen: Observation, now: float) -> Turn:
-    return (save_and_vacate if group.end is None and group.outcome is None else saving)(group, seen, now)
+    if group.end is not None or group.outcome is not None:
+        return saving(group, seen, now)
+    return (save_copy if group.has_only_copy and not at_rung(group) else save_and_vacate)(group, seen, now)
 
 
 _BETWEEN_GENERATIONS = frozenset({Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.STOPPING, Stage.REPLACING})

@@ -95,10 +95,12 @@ class CopyStore:
         return [step for (step, world_size), count in counts.items() if count == world_size]
 
     def seal(self) -> None:
-        """Take no more offers, and keep the whole steps as they are. It blocks."""
+        """Take no more offers, and keep the whole steps. The older one goes if the job could not restore beside it. It blocks."""
         self._is_sealed = True
-        with self._taking_over(None):
+        with self._taking_over(None), contextlib.suppress(OSError):
             shutil.rmtree(self._files.arriving_copy(), ignore_errors=True)
+            if free_bytes(self._shm) < self._count_bytes() * MARGIN:
+                self._keep_only(self.list_steps()[-1:])
 
     def give_way(self, why: str) -> None:
         """Free all but the newest step, which may be the last good state. Only the coordinator knows that. It blocks."""
@@ -149,9 +151,8 @@ class CopyStore:
 
     def _require_room(self, offer: Offer, kept: list[int]) -> None:
         """Count both steps before the first is written. ``kept`` stays in any case, because the sender may die right now."""
-        used = sum(file.stat().st_size for folder in self._list_folders([]) for file in folder.iterdir())
         size = sum(header.end for header in offer.headers)
-        more = 2 * size - used
+        more = 2 * size - self._count_bytes()
         if size > self._step_bytes:
             self.shortage = f"one step takes {size / 2**20:,.0f} MiB, more than the job's memory. Raise resources.memory_gb"
         if self.shortage is None and more > 0 and more * MARGIN > free_bytes(self._shm):
@@ -160,6 +161,9 @@ class CopyStore:
             self._keep_only(kept)
             self._changed()
             raise StateError(self.shortage)
+
+    def _count_bytes(self) -> int:
+        return sum(file.stat().st_size for folder in self._list_folders([]) for file in folder.iterdir())
 
     def _list_folders(self, except_steps: list[int]) -> list[Path]:
         """The folder of an interrupted transfer is among them."""

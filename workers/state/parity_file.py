@@ -21,7 +21,8 @@ from pydantic import TypeAdapter
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.snapshot.blocks import BLOCK, SUM
-from keepstep.snapshot.room import MARGIN, free_bytes
+from keepstep.snapshot.reclaiming import reclaim
+from keepstep.snapshot.room import MARGIN
 from keepstep.snapshot.slot_file import SPARE, pages
 from keepstep.snapshot.slots import Header
 from workers.contract.agent_messages import HeldParity
@@ -148,6 +149,6 @@ class ParityFile:
 
 
 def _check_room(shm: Path, size: int) -> None:
-    if (free := free_bytes(shm)) < size * MARGIN:
+    if (free := reclaim(shm, size * MARGIN)) < size * MARGIN:
         sizes = f"parity needs {size * MARGIN / 2**20:,.0f} MiB more for a rank, but only {free / 2**20:,.0f} MiB are free"
         raise OSError(errno.ENOSPC, f"{sizes}. Enlarge shared memory ({shm.parent}) or the memory limit, or use more nodes")

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -18,6 +20,7 @@ from safetensors.numpy import load_file
 
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
+from keepstep.snapshot.admission import slots_that_fit
 from keepstep.snapshot.format import rank_file
 from tests.workers.local_agents import led_spec
 from workers.checkpoint.owner import OWNER
@@ -183,6 +186,44 @@ def test_the_last_copy_waits_for_storage(tmp_path: Path, monkeypatch: pytest.Mon
             away.rename(tmp_path / OWNER)
             await job.group.until(lambda: job.report.outcome)
             assert (job.report.unsaved, job.report.checkpoints[0].step) == (None, 1)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("full_percent", [101.0, 0.0], ids=["late", "full"])
+def test_a_job_whose_holder_lacks_storage_takes_a_late_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, full_percent: float) -> None:
+    async def scenario() -> None:
+        async with copied(tmp_path, monkeypatch, replace_s=2.0) as job:
+            holder: Any = job.group.holders[1].agent
+            holder.spec = replace(holder.spec, storage_url=str(tmp_path / "unmounted"))
+            holder._shares = holder._make_share_writer()
+            await job.lose_node()
+            monkeypatch.setattr("workers.agent.copy_holder.FULL_PERCENT", full_percent)
+            await job.group.until(lambda: "not saved yet" in job.report.message)
+            assert job.nodes.wanted == 1
+            await job.replace_node()
+            assert (job.report.restored_from, job.report.resumed_step, job.report.waits_for_storage) == (Source.PEER, 1, False)
+
+    asyncio.run(scenario())
+
+
+def test_a_copy_gives_way_to_the_snapshots_of_another_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        async with copied(tmp_path, monkeypatch) as job:
+            await job.train()
+            holder: Any = job.group.holders[1].agent
+
+            def measure(_: Path) -> SimpleNamespace:
+                used = 1_600_000 * len(holder.store.list_steps())
+                return SimpleNamespace(total=4_000_000, used=used, free=4_000_000 - used)
+
+            monkeypatch.setattr(shutil, "disk_usage", measure)
+            monkeypatch.setattr("keepstep.snapshot.reclaiming.WAIT_S", WAIT_S)
+            assert await asyncio.to_thread(slots_that_fit, tmp_path, 200_000, 1) == 3
+            assert holder.store.list_steps() == [1, 2]
+            assert await asyncio.to_thread(slots_that_fit, tmp_path, 1_000_000, 1) == 3
+            assert (job.copied_step, job.nodes.failed_holders, job.report.incidents) == (0, {"other"}, ())
 
     asyncio.run(scenario())
 

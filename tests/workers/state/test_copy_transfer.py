@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -86,6 +88,24 @@ def test_unchanged_blocks_travel_again_only_if_they_are_damaged(pair: Pair, monk
     flip(copy_path(pair.holder, 0, 3), HEADER + BLOCK)
     monkeypatch.setattr("workers.state.fetcher.RECHECKED", 1.0)
     assert (pair.send(5) // BLOCK, pair.list_sound()) == (1, [4, 5])
+
+
+def test_changed_blocks_arrive_in_place(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("workers.state.fetcher.MAPPED_BYTES", 3 * BLOCK)
+    for step in (1, 2, 3):
+        pair.writer.write(step, {"weights": np.arange(BLOCK + 5) + step}, {"moments": np.arange(BLOCK - 5) * step}, False)
+        monkeypatch.setattr(pair, "write", lambda step: None)
+        assert pair.send(step) >= 16 * BLOCK
+    assert pair.list_sound() == [2, 3]
+
+
+@pytest.mark.parametrize(("free", "steps"), [(20 * BLOCK, [1, 2]), (4 * BLOCK, [2])])
+def test_a_holder_leaves_room_to_restore_on_its_node(pair: Pair, monkeypatch: pytest.MonkeyPatch, free: int, steps: list[int]) -> None:
+    pair.send(1)
+    pair.send(2)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
+    pair.store.seal()
+    assert pair.list_sound() == steps
 
 
 def test_a_failed_transfer_leaves_the_newest_step_whole(pair: Pair) -> None:

@@ -1,0 +1,66 @@
+"""Takes memory back from the copy holders on this machine, before a job does without it.
+
+    job: the bytes that it wants free -> holder: closes the connection, at once if it sees that much room, or else when its copy is gone
+
+Holders listen on abstract sockets, which other Unix users and containers can reach, and which leave nothing behind.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import selectors
+import socket
+import struct
+import time
+from pathlib import Path
+
+from keepstep.snapshot.room import free_bytes
+
+ADDRESSES = tuple(f"\0keepstep-copy-holder-{number}" for number in range(64))
+REQUEST = struct.Struct("<d")
+WAIT_S = 10.0  # a longer pause could count as a hang
+POLL_S = 0.02
+IMPATIENT_S = 600.0  # after a wait in vain, so that a frozen or false holder cannot slow each step
+
+_waited_in_vain_at = -math.inf
+
+
+def reclaim(shm: Path, wanted: float) -> int:
+    """Return ``free_bytes``. If these are fewer than ``wanted``, let copies give way first. Raises OSError."""
+    if (free := free_bytes(shm)) >= wanted:
+        return free
+    with contextlib.ExitStack() as stack, selectors.DefaultSelector() as holders:
+        for address in ADDRESSES:
+            with contextlib.suppress(OSError):
+                holder = stack.enter_context(socket.socket(socket.AF_UNIX))
+                holder.setblocking(False)
+                holder.connect(address)
+                holder.send(REQUEST.pack(wanted), socket.MSG_NOSIGNAL)
+                holders.register(holder, selectors.EVENT_READ)
+        if time.monotonic() > _waited_in_vain_at + IMPATIENT_S:
+            _await_room(shm, wanted, holders)
+    return free_bytes(shm)
+
+
+def _await_room(shm: Path, wanted: float, holders: selectors.BaseSelector) -> None:
+    global _waited_in_vain_at
+    deadline = time.monotonic() + WAIT_S
+    while holders.get_map() and free_bytes(shm) < wanted:
+        if time.monotonic() > deadline:
+            _waited_in_vain_at = deadline
+            return
+        for key, _ in holders.select(POLL_S):
+            holders.unregister(key.fileobj)
+
+
+def listen_for_jobs() -> socket.socket:
+    """Return a holder's socket. Raises OSError."""
+    listener = socket.socket(socket.AF_UNIX)
+    for address in ADDRESSES:
+        with contextlib.suppress(OSError):
+            listener.bind(address)
+            listener.listen()
+            return listener
+    listener.close()
+    raise OSError("all sockets for copy holders are taken; `ss -xlp` on that node shows by whom")

@@ -1,0 +1,25 @@
+"""A job's side of taking memory back. ``tests/workers/state/test_copy_holder.py`` has a real holder."""
+
+from __future__ import annotations
+
+import math
+import time
+import uuid
+from pathlib import Path
+
+import pytest
+
+from keepstep.snapshot import reclaiming
+
+
+def test_a_frozen_holder_delays_a_job_only_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reclaiming, "ADDRESSES", [f"\0{uuid.uuid4()}"])
+    monkeypatch.setattr(reclaiming, "_waited_in_vain_at", -math.inf)
+    with reclaiming.listen_for_jobs():
+        begun = time.monotonic()
+        for wait_s in (0.05, 60.0):
+            monkeypatch.setattr(reclaiming, "WAIT_S", wait_s)
+            reclaiming.reclaim(tmp_path, math.inf)
+        assert 0.05 <= time.monotonic() - begun < 60.0
+        with pytest.raises(OSError, match="are taken"):
+            reclaiming.listen_for_jobs()
