@@ -8,7 +8,6 @@ Holders listen on abstract sockets, which other Unix users and containers can re
 from __future__ import annotations
 
 import contextlib
-import math
 import selectors
 import socket
 import struct
@@ -21,9 +20,9 @@ ADDRESSES = tuple(f"\0keepstep-copy-holder-{number}" for number in range(64))
 REQUEST = struct.Struct("<d")
 WAIT_S = 10.0  # a longer pause could count as a hang
 POLL_S = 0.02
-IMPATIENT_S = 600.0  # after a wait in vain, so that a frozen or false holder cannot slow each step
+WINDOW_S = 600.0  # all waits in this time share WAIT_S, so that a frozen or false holder cannot slow each step
 
-_waited_in_vain_at = -math.inf
+_waits: list[tuple[float, float]] = []  # start and duration
 
 
 def reclaim(shm: Path, wanted: float) -> int:
@@ -38,20 +37,21 @@ def reclaim(shm: Path, wanted: float) -> int:
                 holder.connect(address)
                 holder.send(REQUEST.pack(wanted), socket.MSG_NOSIGNAL)
                 holders.register(holder, selectors.EVENT_READ)
-        if time.monotonic() > _waited_in_vain_at + IMPATIENT_S:
+        if holders.get_map():
             _await_room(shm, wanted, holders)
     return free_bytes(shm)
 
 
 def _await_room(shm: Path, wanted: float, holders: selectors.BaseSelector) -> None:
-    global _waited_in_vain_at
-    deadline = time.monotonic() + WAIT_S
-    while holders.get_map() and free_bytes(shm) < wanted:
-        if time.monotonic() > deadline:
-            _waited_in_vain_at = deadline
-            return
+    begun = time.monotonic()
+    _waits[:] = [(start, seconds) for start, seconds in _waits if start > begun - WINDOW_S]
+    deadline = begun + WAIT_S - sum(seconds for _, seconds in _waits)
+    if deadline <= begun:
+        return
+    while holders.get_map() and free_bytes(shm) < wanted and time.monotonic() < deadline:
         for key, _ in holders.select(POLL_S):
             holders.unregister(key.fileobj)
+    _waits.append((begun, time.monotonic() - begun))
 
 
 def listen_for_jobs() -> socket.socket:

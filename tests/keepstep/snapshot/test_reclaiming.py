@@ -14,12 +14,12 @@ from keepstep.snapshot import reclaiming
 
 def test_a_frozen_holder_delays_a_job_only_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reclaiming, "ADDRESSES", [f"\0{uuid.uuid4()}"])
-    monkeypatch.setattr(reclaiming, "_waited_in_vain_at", -math.inf)
+    monkeypatch.setattr(reclaiming, "_waits", [])
+    monkeypatch.setattr(reclaiming, "WAIT_S", 0.1)
     with reclaiming.listen_for_jobs():
         begun = time.monotonic()
-        for wait_s in (0.05, 60.0):
-            monkeypatch.setattr(reclaiming, "WAIT_S", wait_s)
+        for _ in range(100):
             reclaiming.reclaim(tmp_path, math.inf)
-        assert 0.05 <= time.monotonic() - begun < 60.0
+        assert 0.1 <= time.monotonic() - begun < 10.0
         with pytest.raises(OSError, match="are taken"):
             reclaiming.listen_for_jobs()

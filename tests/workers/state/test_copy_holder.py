@@ -112,7 +112,7 @@ class Job:
 
 @contextlib.asynccontextmanager
 async def copied(folder: Path, patch: pytest.MonkeyPatch, script: str = PLAIN, **changes: Any) -> AsyncIterator[Job]:
-    """Yield a job whose holder, node 1, has step 1."""
+    """Yield a job whose holder, node 1, has step 1. On several nodes, it has no holder."""
     from tests.workers.local_group import coordinated  # imports Ray
 
     patch.setattr("workers.policy.copy_holding.TRAINED_S", 0.0)
@@ -122,7 +122,8 @@ async def copied(folder: Path, patch: pytest.MonkeyPatch, script: str = PLAIN, *
     async with coordinated(led_spec(folder, deadlock_s=WAIT_S, **changes), patch, script) as group:
         job = Job(group)
         await job.train(is_copied=False)
-        await job.appoint()
+        if len(group.spec.nodes) == 1:
+            await job.appoint()
         yield job
 
 
@@ -298,6 +299,55 @@ def test_a_drain_loses_no_step_and_ends_the_holder(tmp_path: Path, monkeypatch: 
             await job.grant(nodes=(NodePlace(2, "other"),), draining=frozenset({0}))
             await job.group.until(lambda: job.nodes.held == {2} and not job.group.holders[1].agent.shm.exists(), WAIT_S)
             assert any("from peer; 0 steps lost" in event.message for event in job.report.events)
+            assert "StateUnusable" not in [event.reason for event in job.report.events]
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.exhaustive
+def test_a_copy_has_the_earlier_stages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = """
+import time
+import numpy as np
+import keepstep
+run = keepstep.start()
+early = run.restore(state=np.zeros(9)).state
+while run.steps < 1:
+    run.step(state=(early := early + 7))
+late = run.restore(state=np.zeros(5)).state
+while True:
+    assert (early == 7).all() and (late == run.steps).all()
+    while run.steps + 1 >= int(open("until").read() or 0):
+        time.sleep(0.02)
+    run.step(state=(late := late + 1))
+"""
+
+    async def scenario() -> None:
+        async with copied(tmp_path, monkeypatch, script) as job:
+            await job.train()
+            await job.train()
+            await job.lose_node()
+            await job.replace_node()
+            assert [(one.restored_from, one.lost_steps) for one in job.report.incidents] == [(Source.PEER, 0)]
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.exhaustive
+def test_an_elastic_job_has_a_copy_while_it_is_on_one_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script = LARGE_DDP.replace("2.0**20", "9.0").replace("=optimizer)", "=optimizer, elastic=True)") + "    time.sleep(0.05)"
+    changes: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "nodes": 2, "min_nodes": 1, "shrink_s": 0.0}
+
+    async def scenario() -> None:
+        async with copied(tmp_path, monkeypatch, script, **changes) as job:
+            await job.group.lose_nodes(job.group.spec.nodes[1])
+            await job.train(is_copied=False)
+            await job.appoint()
+            (tmp_path / "work/until").write_text(str(10**9))
+            await job.grant(nodes=(NodePlace(3, "other"),))
+            await job.group.until(lambda: job.nodes.lineup == {0, 3} and job.group.coordinator.group.training, WAIT_S)
+            await job.group.until(lambda: not job.group.holders[2].agent.shm.exists())
+            assert (job.nodes.copy_bytes, len(job.report.incidents)) == (0, 1)
             assert "StateUnusable" not in [event.reason for event in job.report.events]
 
     asyncio.run(scenario())
