@@ -5,7 +5,6 @@ All forks of a template share what these imports compute. So keep ids, keys and 
 
 import argparse  # noqa: F401
 import gc
-import os
 
 from fsspec import config
 from ray._common.usage import usage_lib  # noqa: F401, Ray imports this and argparse when a worker connects
@@ -14,13 +13,12 @@ from ray._private.worker import global_worker
 import workers.coordinator.actor  # noqa: F401
 
 
-def _read_storage_settings() -> None:
-    """Read fsspec's files again, because they may have a newer login."""
+def renew() -> None:
+    """In a new fork of the template, read fsspec's files again, because they may have a newer login."""
     config.conf.clear()
     config.set_conf_files(config.conf_dir, config.conf)
     config.set_conf_env(config.conf)
 
 
-os.register_at_fork(after_in_child=_read_storage_settings)
 global_worker.get_serialization_context()  # imports pydantic and pyarrow
 gc.freeze()  # or each full collection would scan all modules again

@@ -17,6 +17,7 @@ import os
 import socket
 import struct
 import sys
+import time
 
 RAY_WORKER = "ray._private.workers.default_worker"
 PRELOAD = "workers.coordinator.preload"
@@ -81,15 +82,17 @@ def _run_template(listener: socket.socket, preload: str) -> None:
     if os.getppid() != int(os.environ.get("RAY_RAYLET_PID", raylet)):
         os._exit(1)  # the raylet has ended already
     environment = set(_read_words("self", "environ"))  # the raylet shuffles them
+    began_ns = time.time_ns()
     gc.disable()  # imports leave little garbage
     __import__(preload)
     gc.enable()
-    stamps = _stamp_modules()
+    stamps = _stamp_modules(began_ns)
     inherited = signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the workers
     if os.fork():
         sys.argv[1:] = _serve(listener, environment, stamps)
     signal.signal(signal.SIGCHLD, inherited)
     os.setpgid(0, 0)  # Ray may kill a worker's whole process group
+    sys.modules[preload].renew()
 
 
 def _serve(listener: socket.socket, environment: set[str], stamps: dict[str, Stamp]) -> list[str]:
@@ -138,9 +141,11 @@ def _read_words(pid: int | str, name: str) -> list[str]:
         return os.fsdecode(file.read()).split("\0")[:-1]
 
 
-def _stamp_modules() -> dict[str, Stamp]:
+def _stamp_modules(began_ns: int) -> dict[str, Stamp]:
+    """A file that has changed since the imports began gets None, so the next request finds the template outdated."""
     paths = (getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values()))
-    return {path: _stamp(path) for path in (*paths, *sys.path) if path}  # a folder shows new packages
+    stamps = {path: _stamp(path) for path in (*paths, *sys.path) if path}  # a folder shows new packages
+    return {path: None if stamp and began_ns <= stamp[2] <= time.time_ns() else stamp for path, stamp in stamps.items()}
 
 
 def _stamp(path: str) -> Stamp:

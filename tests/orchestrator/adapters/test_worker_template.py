@@ -29,7 +29,7 @@ actors.SEEN += sys.argv[1:]
 print(json.dumps([os.getpid(), actors.IMPORTER, actors.SEEN, os.environ["VALUE"]]), flush=True)
 os.read(0, 1)
 """
-ACTORS = "import os\nIMPORTER, SEEN = os.getpid(), []\n"
+ACTORS = "import os\nIMPORTER, SEEN = os.getpid(), []\ndef renew(): SEEN.append('renewed')\n"
 
 
 class Worker(NamedTuple):
@@ -83,7 +83,7 @@ def wait_for_exit(child: int) -> None:
 def test_workers_share_their_imports_and_nothing_else(raylet: Raylet) -> None:
     first, second = raylet.start("--id=1"), raylet.start("--id=2", "")
     assert first.importer == second.importer
-    assert (first.seen, second.seen) == (["--id=1"], ["--id=2", ""])
+    assert (first.seen, second.seen) == (["renewed", "--id=1"], ["renewed", "--id=2", ""])
     for worker in (first, second):
         assert os.getpgid(worker.pid) == worker.pid
         assert psutil.Process(worker.pid).num_fds() == 3
@@ -104,6 +104,12 @@ def test_an_outdated_template_is_replaced_and_ends_with_its_workers(raylet: Rayl
     wait_for_exit(old.importer)
 
 
+def test_a_module_that_changes_during_the_imports_is_imported_again(raylet: Raylet) -> None:
+    upgrade = f"import pathlib, time; time.sleep(0.02); pathlib.Path(__file__).write_text({ACTORS!r})"
+    (raylet.folder / "actors.py").write_text(ACTORS + upgrade)
+    assert raylet.start().importer != raylet.start().importer == raylet.start().importer
+
+
 def test_workers_survive_their_template(raylet: Raylet) -> None:
     old = raylet.start()
     os.kill(old.importer, signal.SIGKILL)
@@ -118,7 +124,7 @@ def test_a_frozen_template_neither_blocks_nor_doubles_a_worker(raylet: Raylet) -
     alone = raylet.start("impatient")
     assert alone.importer == alone.pid
     os.kill(template, signal.SIGCONT)
-    assert raylet.start("later")[1:3] == (template, ["later"])
+    assert raylet.start("later")[1:3] == (template, ["renewed", "later"])
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -138,6 +144,7 @@ import os, pathlib, fsspec, ray, {worker_template.PRELOAD}
 for login in "12":
     pathlib.Path("s3.json").write_text('{{"s3": {{"key": %s}}}}' % login)
     if os.fork() == 0:
+        {worker_template.PRELOAD}.renew()
         print(fsspec.config.conf["s3"]["key"], ray.WorkerID.from_random().hex(), flush=True)
         os._exit(0)
     os.wait()
