@@ -116,7 +116,7 @@ def _run(home: Path, imports: WarmImports, lock: int, in_use: int) -> None:
     sys.stdout.flush()
     gc.freeze()
     agent, outdated = _serve(home, imports)
-    os.close(lock)  # only a fork gets here
+    os.close(lock)  # this process is no warm launcher any more
     with _refusing(agent):
         request = decode(agent.recv(4 * MESSAGE_BYTES), StartLauncher)
         request = replace(request, env=add_container_variables(request.env))
@@ -208,7 +208,10 @@ def _detach(home: Path, agent: socket.socket | None = None) -> tuple[int, int]:
 
 
 def _serve(home: Path, imports: WarmImports) -> tuple[socket.socket, bool]:
-    """Fork for each connection. Only forks return, with their connection and whether the imports are outdated."""
+    """Fork for each connection. Each fork returns with its connection and whether the imports are outdated.
+
+    A job's own code must run again for each launcher, so imports that hold some serve only once. Then this process takes the fork's place:
+    if it exited, a container would end the fork as an orphan."""
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         with socket_path(home) as path:
@@ -222,12 +225,11 @@ def _serve(home: Path, imports: WarmImports) -> tuple[socket.socket, bool]:
             outdated = imports.outdated()
             if asked:
                 agent, _ = listener.accept()
-                if is_same_user(agent) and os.fork() == 0:
+                if is_same_user(agent) and (imports.holds_job_files or os.fork() == 0):
                     os.setsid()
                     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
                     return agent, outdated
                 agent.close()
-                outdated = outdated or imports.holds_job_files  # a job's own code runs again for each launcher
     os._exit(0)
 
 

@@ -19,13 +19,15 @@ def find_raylet() -> int:
     return int(os.environ.get(RAYLET_PID) or os.getppid())
 
 
-def copy_parent_settings(pid: int = 0) -> None:
+def copy_parent_settings(pid: int = 0, with_limits: bool = True) -> None:
     """Give ``pid`` (0: this process) the raylet's out-of-memory score, niceness and limits, as far as the kernel permits."""
     raylet = find_raylet()
     with contextlib.suppress(OSError):
         Path(f"/proc/{pid or 'self'}/oom_score_adj").write_text(Path(f"/proc/{raylet}/oom_score_adj").read_text())
     with contextlib.suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, pid, os.getpriority(os.PRIO_PROCESS, raylet))
+    if not with_limits:
+        return
     for name in filter(lambda name: name.startswith("RLIMIT_"), dir(resource)):
         limit = getattr(resource, name)
         with contextlib.suppress(OSError, ValueError):

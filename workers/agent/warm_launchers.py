@@ -106,7 +106,7 @@ class ForkedLauncher:
 
 
 def register_node(folder: Path) -> None:
-    """Let the warm launchers in ``folder`` live as long as our parent, the raylet. Raises OSError."""
+    """Let the warm launchers in ``folder`` live as long as our raylet. Raises OSError."""
     make_private(folder)
     make_private(folder / RAYLETS)
     (folder / RAYLETS / str(find_raylet())).touch()
@@ -272,7 +272,7 @@ class WarmLauncher:
             launcher = psutil.Process(answer.pid)
             os.utime(self.home)
             for pid in (answer.pid, answer.reaper):
-                copy_parent_settings(pid)
+                copy_parent_settings(pid, with_limits=self.runtime.container is None)  # the engine's options may set others
                 if self._cgroups is not None:
                     self._cgroups.job.add(pid)
             socket.send_fds(connection, [b"."], [link.fileno()])

@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import pickle
+import resource
 import shutil
 import signal
 import subprocess
@@ -292,6 +293,24 @@ def test_ranks_outlive_the_warm_launcher_of_their_container(podman: Podman, warm
         time.sleep(0.2)
         assert is_seen_training(rank.pid)
     eventually(lambda: not podman.containers())
+
+
+@pytest.mark.exhaustive
+def test_imports_that_serve_only_one_launcher_are_not_wasted(warm_job: GroupSpec, tmp_path: Path) -> None:
+    (own := tmp_path / "job/work/own").mkdir(parents=True)
+    (own / "sitecustomize.py").write_text("import os, time\nos.register_at_fork(after_in_child=lambda: time.sleep(0.2))")
+    with running_agent(replace(warm_job, env={"PYTHONPATH": str(own)})) as rank:
+        assert "warm" in rank.cmdline()
+        assert trim_launchers(tmp_path / "warm") == ()
+
+
+@pytest.mark.exhaustive
+def test_a_fork_keeps_the_limits_of_its_container(warm_job: GroupSpec, monkeypatch: pytest.MonkeyPatch) -> None:
+    hard = resource.getrlimit(resource.RLIMIT_MSGQUEUE)[1]
+    monkeypatch.setenv(OPTIONS, f"--ulimit=msgqueue=1234:{hard}", prepend=" ")
+    with running_agent(warm_job) as rank:
+        assert "warm" in rank.cmdline()
+        assert rank.rlimit(resource.RLIMIT_MSGQUEUE) == (1234, hard)
 
 
 @pytest.mark.exhaustive
