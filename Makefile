@@ -52,10 +52,10 @@ docs: $(VENV)/.all  ## build the documentation site in build/site, and check its
 reference: $(VENV)/.all  ## renew the generated parts of docs/reference
 	$(BIN)/python -m docs.generate
 
-NAME := scale
-# One benchmark needs DeepSpeed and TRL.
-BENCH_STAMP := $(if $(filter frameworks,$(NAME)),$(VENV)-newest/.stacks,$(VENV)/.bench)
-bench: $(BENCH_STAMP)  ## measure the README's table; NAME=recovery picks another of docs/benchmarks.md
+NAME := headline
+# Two benchmarks need DeepSpeed and TRL.
+BENCH_STAMP := $(if $(filter headline frameworks,$(NAME)),$(VENV)-newest/.stacks,$(VENV)/.bench)
+bench: $(BENCH_STAMP) $(VENV)/.bench  ## measure the table of docs/benchmarks.md and draw its chart, in about an hour; NAME=recovery picks another program
 	$(<D)/bin/python benchmarks/$(NAME).py $(ARGS)
 
 OSV ?= https://api.osv.dev/v1/query

@@ -1,13 +1,15 @@
 """Kill a rank, an agent and a node of a job in each framework, at random moments, and compare the weights with an undisturbed run.
 
 ``python benchmarks/frameworks.py [--only jax orbax] [--steps 600]``. A framework's own way gets an ideal supervisor, which starts new
-processes for all ranks at the moment of the kill. The rows are in framework_cases.py.
+processes for all ranks at the moment of the kill. The rows are in framework_cases.py. A node dies only once a free one is ready to
+take over, which takes about 30 s. Short steps need a larger ``--steps`` for that.
 """
 
 from __future__ import annotations
 
 import argparse
 import math
+import os
 import random
 import re
 import subprocess
@@ -15,7 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
@@ -23,7 +25,7 @@ from typing import Any, NamedTuple
 
 import psutil
 from framework_cases import CASES, Case, Relaunch
-from systems.keepstep import KeepStep, repair
+from systems.keepstep import FreeNode, KeepStep, repair
 from systems.system import end_in_order, environment, free_port, wait_for
 
 from keepstep import Client
@@ -31,6 +33,10 @@ from keepstep import Client
 FAULTS = ("rank", "agent", "node")
 LIMIT_S = 600.0
 EVERY = 100  # steps between checkpoints, here and in the scripts
+SETTLE_STEPS = 10  # before each kill
+PACE = "BENCH_PACE"  # names the file that ``set_pace`` writes
+SLEEP_S = 0.1  # per step of a stack, around each kill
+WAITING_SLEEP_S = 2.0  # while a free node gets ready, so that few steps suffice
 STEP = re.compile(r"^step=(\d+)\b", re.M)
 WEIGHTS = re.compile(r"^weights=(\w+)", re.M)
 HEADER = "| | kill of | steps lost | kill to next new step, s | of that the first step, s | weights |\n|---|---|---|---|---|---|"
@@ -41,6 +47,7 @@ class Recovery(NamedTuple):
     lost: int | None
     seconds: float
     first_step_s: float = math.nan  # from the restored state to the next new step, with compilation
+    notice_s: float = math.nan  # from the kill until KeepStep knew of it
 
 
 Kills = Sequence[tuple[str, int]]  # each fault, and the step after which it happens
@@ -57,6 +64,14 @@ def midway_kills(count: int, steps: int) -> Kills:
     return [("rank", step) for step in range(EVERY + EVERY // 2, steps, EVERY)[:count]]
 
 
+def set_pace(sleep_s: float) -> None:
+    """Set the sleep per step of the scripts ``stack_*.py``. It does not change their weights."""
+    pace = Path(os.environ[PACE])
+    draft = pace.with_suffix(".new")
+    draft.write_text(str(sleep_s))
+    draft.replace(pace)
+
+
 def processes_of(fault: str, rank: Any) -> list[psutil.Process]:
     """Return the processes that a fault kills. ``rank`` is an answer of the API."""
     own = psutil.Process(rank["pid"])
@@ -65,7 +80,7 @@ def processes_of(fault: str, rank: Any) -> list[psutil.Process]:
     raylets = [process for process in psutil.process_iter(["name", "cmdline"]) if process.info["name"] == "raylet"]
     raylet = next(process for process in raylets if f"--node_id={rank['node_id']}" in (process.info["cmdline"] or ()))
     if fault == "agent":
-        return [process for process in raylet.children() if process.name().startswith("ray::Agent")]
+        return [process for process in raylet.children(recursive=True) if process.name().startswith("ray::Agent")]
     return [raylet, *raylet.children(recursive=True), own.parent(), own]
 
 
@@ -77,11 +92,14 @@ class RunningJob:
             "command": ["python", str(case.script), "--steps", str(steps), *case.args],
             "resources": {"nodes": 2, "processes_per_node": 1, "cpus_per_node": 1, "memory_gb": 2},
             "checkpoint": {"every_steps": EVERY, "snapshot_every_steps": 1},
+            "restart": {"max_infrastructure": 100},
             **case.spec,
         }
+        spec["env"] = {**spec.get("env", {}), PACE: os.environ[PACE]}
         spec["resources"] = spec["resources"] | {"spare_nodes": case.spares}
         self.client, self.victim, self.id = client, case.victim, client.submit(spec)["id"]
         self.logs = state_dir / "storage" / "jobs" / self.id / "logs"
+        self.free_node = None if case.spares else FreeNode(client, state_dir, self.id)
 
     def output(self) -> str:
         return "".join(path.read_text() for path in self.logs.glob("a*/g*/rank-0.log"))
@@ -96,21 +114,41 @@ class RunningJob:
         closed = [(datetime.fromisoformat(i["recovered_at"]).timestamp(), i) for i in self.client.incidents(self.id) if i["recovered_at"]]
         return [(at, incident) for at, incident in closed if at > since]
 
+    def best_step(self) -> int:
+        return max(map(int, STEP.findall(self.output())), default=0)
+
+    def await_step(self, step: int) -> None:
+        wait_for(lambda: self.best_step() >= step or self.pause(), LIMIT_S, f"step {step}")
+
+    def await_free_node(self) -> None:
+        if self.free_node:
+            set_pace(WAITING_SLEEP_S)
+            self.free_node.await_ready()
+            set_pace(SLEEP_S)
+
     def kill(self, fault: str, step: int) -> Recovery:
-        wait_for(lambda: max(map(int, STEP.findall(self.output())), default=0) >= step or self.pause(), LIMIT_S, f"step {step}")
+        self.await_step(step)
+        if fault == "node":
+            self.await_free_node()
+        self.await_step(self.best_step() + SETTLE_STEPS)
         ranks = [rank for rank in self.client.ranks(self.id) if rank["ended_at"] is None and self.victim in (None, rank["rank"])]
         processes, killed_at = processes_of(fault, random.choice(ranks)), time.time()
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         at, incident = wait_for(lambda: self.recoveries(killed_at) or self.pause(), LIMIT_S, "the recovery")[0]
-        return Recovery(fault, incident["lost_steps"], at - killed_at, incident["phases_ms"].get("first_step", math.nan) / 1000)
+        phases_s = {phase: round(ms / 1000, 2) for phase, ms in incident["phases_ms"].items()}
+        noticed_at = at - incident["recovery_seconds"] + phases_s.get("detect", 0.0)
+        print(f"  {fault}: {at - killed_at:.2f} s, {phases_s}", file=sys.stderr, flush=True)
+        return Recovery(fault, incident["lost_steps"], at - killed_at, phases_s.get("first_step", math.nan), noticed_at - killed_at)
 
 
 def with_keepstep(state_dir: Path, case: Case, steps: int, kills: Kills) -> Outcome:
     with Client(state_dir=state_dir) as client:
+        set_pace(SLEEP_S if kills else 0)
         job = RunningJob(client, state_dir, case, steps)
         recoveries = [job.kill(fault, step) for fault, step in kills]
+        set_pace(0)
         if (ended := client.wait(job.id, LIMIT_S))["state"] != "SUCCEEDED":
             raise RuntimeError(f"the job failed: {ended['message']}")
         if kills:
@@ -136,10 +174,12 @@ def launched(case: Relaunch, steps: int, folder: str) -> Iterator[Iterator[str]]
         yield iter(ranks[0].stdout or ())
 
 
-def with_relaunches(case: Relaunch, steps: int, kills: Kills) -> Outcome:
+def with_relaunches(case: Relaunch, steps: int, kills: Kills, finish: bool = True) -> Outcome:
+    """``finish``: train to the end after the last recovery."""
     recoveries, output, best, killed_at = [], "", 0, None
+    set_pace(0)
     with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder:
-        for kill_step in (*(step for _, step in kills), math.inf):
+        for kill_step in (*(step for _, step in kills), math.inf if finish else 0):
             repeated = 0
             with launched(case, steps, folder) as lines:
                 for line in lines:
@@ -153,9 +193,31 @@ def with_relaunches(case: Relaunch, steps: int, kills: Kills) -> Outcome:
                         recoveries.append(Recovery("rank", repeated, time.time() - killed_at))
                     best, killed_at = int(found[1]), None
                     if best >= kill_step:
+                        set_pace(SLEEP_S)
                         killed_at = time.time()
                         break
     return recoveries, output
+
+
+def read_weights(case: Case | Relaunch, output: str) -> str:
+    if not (weights := WEIGHTS.search(output)):
+        raise RuntimeError(f"{case.script} printed no weights. Its last output: {output[-1000:]}")
+    return weights[1]
+
+
+@contextmanager
+def pacing() -> Iterator[None]:
+    """Provide the file for ``set_pace``."""
+    with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder:
+        os.environ[PACE] = f"{folder}/pace"
+        yield
+
+
+@contextmanager
+def cluster(nodes: int) -> Iterator[Path]:
+    """Run KeepStep with one node more than a job needs, and yield its state folder."""
+    with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder, KeepStep("KeepStep", "", {}, nodes, extra_node="free").up(Path(folder)):
+        yield Path(folder)
 
 
 def measure(state_dir: Path, case: Case | Relaunch, steps: int, faults: Sequence[str]) -> Iterator[str]:
@@ -163,9 +225,7 @@ def measure(state_dir: Path, case: Case | Relaunch, steps: int, faults: Sequence
 
     def train(case: Case | Relaunch, kills: Kills) -> tuple[list[Recovery], str]:
         found, output = with_keepstep(state_dir, case, steps, kills) if isinstance(case, Case) else with_relaunches(case, steps, kills)
-        if not (weights := WEIGHTS.search(output)):
-            raise RuntimeError(f"{case.script} printed no weights. Its last output: {output[-1000:]}")
-        return found, weights[1]
+        return found, read_weights(case, output)
 
     _, undisturbed = train(case, [])
     kills = midway_kills(len(faults), steps) if isinstance(case, Relaunch) else ()
@@ -175,7 +235,7 @@ def measure(state_dir: Path, case: Case | Relaunch, steps: int, faults: Sequence
     for variant, kills in runs:
         recoveries, weights = train(variant, kills)
         verdict = "equal" if weights == undisturbed else "differ" if train(case, [])[1] == undisturbed else "differ, even without kills"
-        for i, (fault, lost, seconds, first_step_s) in enumerate(recoveries):
+        for i, (fault, lost, seconds, first_step_s, _) in enumerate(recoveries):
             first = "-" if math.isnan(first_step_s) else f"{first_step_s:.2f}"
             title, compared = ("", "") if i else (variant.title, verdict)
             killed = fault if i else f"{fault}, first recovery"
@@ -190,12 +250,11 @@ def main() -> None:
     args = parser.parse_args()
     end_in_order()
     cases = [CASES[name] for name in args.only]
-    with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder, ExitStack() as stack:
-        if nodes := [case.spec.get("resources", {}).get("nodes", 2) for case in cases if isinstance(case, Case)]:
-            stack.enter_context(KeepStep("KeepStep", "", {}, nodes=max(nodes), extra_node="free").up(Path(folder)))
+    nodes = [case.spec.get("resources", {}).get("nodes", 2) for case in cases if isinstance(case, Case)]
+    with pacing(), cluster(max(nodes)) if nodes else nullcontext(Path()) as state_dir:
         print(HEADER, flush=True)
         for case in cases:
-            print("\n".join(measure(Path(folder), case, args.steps, args.faults)), flush=True)
+            print("\n".join(measure(state_dir, case, args.steps, args.faults)), flush=True)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from systems.system import Job, Step, wait_for
 
 SETTLE_STEPS = 20  # between a recovery and the next kill
-NEW_NODE_S = 10.0  # for the processes of a new node to start, so that they do not slow down the next recovery
+NEW_NODE_S = 5.0  # for the processes of a new node to start, so that they do not slow down the next recovery
 COME_BACK_S = 120.0  # without a new step within this time, the system counts as hung
 
 

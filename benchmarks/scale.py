@@ -34,7 +34,7 @@ SLEEP_S = 1.8  # of a step of about 2 s
 UNDISTURBED_STEPS = 30  # before the first kill
 WARM_UP_STEPS = 5  # whose stalls do not count, because memory is still being reserved
 OUR_CHECKPOINT_STEPS, PEER_CHECKPOINT_STEPS = 25, 10
-BETWEEN_KILLS_STEPS = 3  # at least
+BETWEEN_KILLS_STEPS = 3  # at least, where kills need not follow the checkpoints
 
 
 @dataclass(frozen=True)
@@ -70,6 +70,11 @@ class Measured:
     def stalls(self) -> list[float]:
         return [fact["stall_s"] for fact in self.calm if "stall_s" in fact and fact.get("step", WARM_UP_STEPS) >= WARM_UP_STEPS]
 
+    @property
+    def size(self) -> int:
+        """Bytes of a rank's state."""
+        return max(fact.get("size", 0) for fact in self.facts)
+
     def restores(self, source: str) -> list[dict[str, Any]]:
         return [fact for fact in self.facts if fact.get("source") == source]
 
@@ -100,15 +105,26 @@ def sampling_memory(job: Job, samples: list[int]) -> Iterator[None]:
         thread.join()
 
 
-def wait_for_step(job: Job, remainder: int, delay_s: float) -> None:
-    """Return ``delay_s`` after the next step that is ``remainder`` steps past a checkpoint of the peers."""
+def wait_for_step(job: Job, remainder: int | None, delay_s: float) -> None:
+    """Return ``delay_s`` after the next step. With a ``remainder``, it must be so many steps past a checkpoint of the peers."""
     known = len(job.steps())
-    wait_for(lambda: any(each.step % PEER_CHECKPOINT_STEPS == remainder for each in job.steps()[known:]), 600, "the step of the kill")
+    wait_for(lambda: any(remainder in (None, each.step % PEER_CHECKPOINT_STEPS) for each in job.steps()[known:]), 600, "the next kill")
     time.sleep(delay_s)
 
 
+def spread_kills(kills: int) -> list[int]:
+    """Return for each kill how many steps after a checkpoint it comes."""
+    return [int((number + 0.5) * PEER_CHECKPOINT_STEPS / kills) for number in range(kills)]
+
+
+def kill_in_step(system: System, job: Job, remainder: int, delay_s: float) -> Cost:
+    if isinstance(system, KeepStep):  # each of its steps has a snapshot
+        return kill(job, BETWEEN_KILLS_STEPS, partial(wait_for_step, job, None, delay_s))
+    return kill(job, 0, partial(wait_for_step, job, remainder, delay_s))
+
+
 def measure(system: System, shape: Shape, kills: int) -> Measured:
-    """Run the job undisturbed, then kill ranks, then nodes if the system can replace them."""
+    """Run the job undisturbed, then kill ranks, then nodes if the system can replace them. One more kill of a rank comes first."""
     seen, chance = Measured(system.name), random.Random(0)
     with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder:
         (home := Path(folder, "service")).mkdir()
@@ -120,22 +136,21 @@ def measure(system: System, shape: Shape, kills: int) -> Measured:
                 wait_for(lambda: len(job.steps()) >= UNDISTURBED_STEPS, 600, "the undisturbed steps")
             seen.calm = facts_of(job)
             for fault, target in {"rank": replace(job, repair=None), **({"node": job} if job.repair else {})}.items():
-                for number in range(kills):
-                    remainder = int((number + 0.5) * PEER_CHECKPOINT_STEPS / kills)
-                    moment = partial(wait_for_step, job, remainder, chance.uniform(0, SLEEP_S))
-                    seen.costs.setdefault(fault, []).append(kill(target, BETWEEN_KILLS_STEPS, moment))
+                first = [PEER_CHECKPOINT_STEPS - 1] if fault == "rank" else []
+                for remainder in first + spread_kills(kills):
+                    seen.costs.setdefault(fault, []).append(kill_in_step(system, target, remainder, chance.uniform(0, SLEEP_S)))
                     print(f"{system.name}, {shape}, {fault}: {seen.costs[fault][-1]}", flush=True)
             seen.facts = facts_of(job)
     return seen
 
 
-def is_exact(seen: Measured, shape: Shape) -> bool:
+def is_exact(facts: list[dict[str, Any]], shape: Shape, script: str = "large_plain.py") -> bool:
     """Return whether the weights after every step equal those of a run without a supervisor, saves or kills."""
-    found = digests(seen.facts)
+    found = digests(facts)
     last = max(step for _, step, _ in found)
     with (
         tempfile.TemporaryDirectory(prefix="ks-bench-") as folder,
-        Bare("undisturbed", "large_plain.py", shape.env(sleep_s=0, every=10**9)).submit(Path(folder), shape.nodes) as job,
+        Bare("undisturbed", script, shape.env(sleep_s=0, every=10**9)).submit(Path(folder), shape.nodes) as job,
     ):
         wait_for(lambda: len(job.steps()) > last, 900, "the undisturbed run")
         return found <= digests(facts_of(job))
@@ -158,7 +173,7 @@ def beside_peers(shape: Shape, seen: list[Measured], limits: Limits) -> str:
     return "\n".join(lines)
 
 
-def beside_limits(ours: Measured, size: int, limits: Limits) -> str:
+def beside_limits(ours: Measured, limits: Limits) -> str:
     restarts = [(fact["rank_cpu_s"] + fact["agent_cpu_s"]) / limits.new_copy_s for fact in ours.restores("memory")]
     fetches = [
         fact["agent_cpu_s"] / limits.transfer_s for fact in ours.restores("peer") if fact["rank"] == max(f["rank"] for f in ours.facts)
@@ -168,22 +183,29 @@ def beside_limits(ours: Measured, size: int, limits: Limits) -> str:
         "undisturbed steps with a snapshot": f"{len(ours.stalls)} of {len(steps)}",
         "CPU of `run.restore` and the agent after a rank kill, in copies into new pages": spread(restarts, 2),
         "CPU of the new node's agent until it has the state, in times `sendfile` plus hash": spread(fetches, 2),
-        "shared memory, in times the node's state": spread((used / size for used in ours.memory), 2),
+        "shared memory, in times the node's state": spread((used / ours.size for used in ours.memory), 2),
     }
-    header = f"A node has {size / 1e6:.0f} MB. Limits, as CPU time: {limits}"
+    header = f"A node has {ours.size / 1e6:.0f} MB. Limits, as CPU time: {limits}"
     return "\n".join([header, "", "| KeepStep | median / min / max |", "|---|---|", *(f"| {name} | {row} |" for name, row in rows.items())])
 
 
-def report(shape: Shape, kills: int, with_peers: bool) -> str:
-    checkpoint = {"every_steps": OUR_CHECKPOINT_STEPS}
-    ours = measure(KeepStep("KeepStep", "large_keepstep.py", checkpoint, shape.nodes, shape.env(), "spare", memory_gb=3), shape, kills)
-    size = max(fact.get("size", 0) for fact in ours.facts)
-    limits = measure_limits(size)
+def our_system(shape: Shape) -> KeepStep:
+    return KeepStep("KeepStep", "large_keepstep.py", {"every_steps": OUR_CHECKPOINT_STEPS}, shape.nodes, shape.env(), "free", memory_gb=3)
+
+
+def list_peers(shape: Shape) -> list[System]:
     peers: list[System] = [Torchrun("large_plain.py", shape.env())]
-    peers += [RayTrain(PEER_CHECKPOINT_STEPS, loses_nodes=True, env=shape.env())] if shape.nodes == 2 else []
-    seen = [ours, *(measure(peer, shape, kills) for peer in peers if with_peers)]
-    exact = f"Weights equal an undisturbed run after every step: {'yes' if is_exact(ours, shape) else 'NO'}"
-    return "\n\n".join([beside_peers(shape, seen, limits), beside_limits(ours, size, limits), exact])
+    if shape.nodes == 2:
+        peers.append(RayTrain(PEER_CHECKPOINT_STEPS, loses_nodes=True, env=shape.env()))
+    return peers
+
+
+def report(shape: Shape, kills: int, with_peers: bool) -> str:
+    ours = measure(our_system(shape), shape, kills)
+    limits = measure_limits(ours.size)
+    seen = [ours, *(measure(peer, shape, kills) for peer in list_peers(shape) if with_peers)]
+    exact = f"Weights equal an undisturbed run after every step: {'yes' if is_exact(ours.facts, shape) else 'NO'}"
+    return "\n\n".join([beside_peers(shape, seen, limits), beside_limits(ours, limits), exact])
 
 
 def main() -> None:

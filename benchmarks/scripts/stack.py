@@ -2,7 +2,9 @@
 
 import argparse
 import hashlib
+import os
 import time
+from pathlib import Path
 
 import deepspeed
 import torch
@@ -10,7 +12,7 @@ from accelerate import DistributedType, PartialState
 from transformers import LlamaConfig, LlamaForCausalLM
 
 BATCH, EVERY = 4, 100
-SLEEP_S = 0.1  # per step, in place of a larger model's work
+PACE = Path(os.environ["BENCH_PACE"])  # has the seconds of sleep per step, in place of a larger model's work
 
 parser = argparse.ArgumentParser()
 parser.add_argument("sharding", choices=["ddp", "fsdp", "zero2", "zero3"])
@@ -39,7 +41,7 @@ def deepspeed_config():
 
 
 def finish_step(step):
-    time.sleep(SLEEP_S)
+    time.sleep(float(PACE.read_text()))
     print(f"\nstep={step}", flush=True)
 
 

@@ -9,19 +9,23 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
 from keepstep.client.client import Client
 from systems.system import SCRIPTS, START_LIMIT_S, Job, Service, environment, program, wait_for
+from workers.system.processes import SEPARATE_MARK
 
 KEEPSTEP = ("-P", "-m", "keepstep.cli.main")
+WARM_UP_LIMIT_S = 300.0
+POLL_S = 0.5  # a faster look at the server would take CPU time from the job
 
 
 @dataclass(frozen=True)
 class KeepStep:
-    """``checkpoint``, ``env``, ``runtime``: as in the job spec. ``extra_node``: there is one more node, and kills hit whole nodes."""
+    """``checkpoint``, ``env``, ``runtime``, ``framework``: as in the job spec. ``resources``: further fields of that section.
+
+    ``extra_node``: there is one more node, and kills hit whole nodes. Then nodes share no imports, just like real machines."""
 
     name: str
     script: str
@@ -33,10 +37,14 @@ class KeepStep:
     memory_gb: int = 1
     gpus_per_node: int = 0
     unix_user: bool = False
+    framework: str = "pytorch"
+    resources: Mapping[str, Any] = field(default_factory=dict)
 
     @contextmanager
     def up(self, folder: Path) -> Iterator[Service]:
         env = environment()
+        if self.extra_node:
+            env[SEPARATE_MARK] = "1"
         if self.unix_user:
             folder.parent.chmod(0o711)
             env |= {"KEEPSTEP_STORAGE": f"{folder}-storage", "KEEPSTEP_NODE_CACHE": f"{folder}-cache"}
@@ -69,14 +77,10 @@ class _Server:
         spec.write_text(json.dumps(self._spec(folder, ranks)))
         at = time.time()
         job = _keepstep("submit", "-d", "-f", str(spec), "--state-dir", str(self._state_dir)).strip()
+        free_node = FreeNode(self._client, self._state_dir, job)
+        repairs = {None: None, "spare": lambda: repair(self._client), "free": free_node.await_ready}
         try:
-            yield Job(
-                folder,
-                ranks,
-                at,
-                lambda: list(self._client.incidents(job)),
-                partial(repair, self._client) if self._system.extra_node else None,
-            )
+            yield Job(folder, ranks, at, lambda: list(self._client.incidents(job)), repairs[self._system.extra_node])
         finally:
             if (ended := self._client.get(job))["state"] == "FAILED":
                 raise RuntimeError(f"the job failed: {ended['message']}")
@@ -87,7 +91,7 @@ class _Server:
         system = self._system
         return {
             "name": folder.name,
-            "framework": "pytorch",
+            "framework": system.framework,
             "command": ["python", system.script],
             "working_dir": str(SCRIPTS),
             "env": {"OMP_NUM_THREADS": "1", "BENCH_FOLDER": str(folder), **system.env},
@@ -96,11 +100,36 @@ class _Server:
                 "processes_per_node": ranks // system.nodes,
                 "memory_gb": system.memory_gb,
                 "spare_nodes": int(system.extra_node == "spare"),
+                **system.resources,
             },
             "checkpoint": dict(system.checkpoint),
             "runtime": system.runtime,
             "restart": {"max_infrastructure": 100},
         }
+
+
+class FreeNode:
+    """The node that takes over when a job loses one. Real losses are hours apart, so each one finds that node ready."""
+
+    def __init__(self, client: Client, state_dir: Path, job_id: str) -> None:
+        self._client = client
+        self._log = state_dir / "server.log"
+        self._job_id = job_id
+        self._warm_ups = 0
+
+    def await_ready(self) -> None:
+        """Wait for the next warm-up, and for the copy of a job on one node. Call it once before each kill. Raises TimeoutError."""
+        repair(self._client)
+        wait_for(lambda: self._count_warm_ups() > self._warm_ups, WARM_UP_LIMIT_S, "the warm-up of the free node", POLL_S)
+        self._warm_ups = self._count_warm_ups()
+        wait_for(self._is_protected, WARM_UP_LIMIT_S, "the copy on another node", POLL_S)
+
+    def _count_warm_ups(self) -> int:
+        return sum(self._job_id in line and "is warm for this job" in line for line in self._log.read_text().splitlines())
+
+    def _is_protected(self) -> bool:
+        job = self._client.get(self._job_id)
+        return job["copy_message"] is None or job["copy_holder"] is not None
 
 
 def repair(client: Client) -> None:

@@ -88,12 +88,12 @@ def end_in_order() -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
 
-def wait_for(check: Callable[[], Any], limit_s: float, what: str) -> Any:
+def wait_for(check: Callable[[], Any], limit_s: float, what: str, poll_s: float = 0.01) -> Any:
     deadline = time.monotonic() + limit_s
     while time.monotonic() < deadline:
         if answer := check():
             return answer
-        time.sleep(0.01)
+        time.sleep(poll_s)
     raise TimeoutError(f"{what} did not happen within {limit_s:.0f} s")
 
 

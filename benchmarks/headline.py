@@ -1,0 +1,157 @@
+"""Measure the headline table of docs/benchmarks.md, with all peers in one run, and draw its chart.
+
+``python benchmarks/headline.py [--only trl idle] [--rounds 5] [--output build/benchmarks]``. It takes about an hour on two cores, and
+needs 16 GB of memory, DeepSpeed and TRL. It writes ``samples.json``, ``table.md`` and ``chart.svg``. With ``--only``, the other parts keep
+their samples from the last run. The exit code is 1 if a part fails, or if a job's weights differ from those of an undisturbed run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import frameworks
+import idle
+import one_node
+import overhead
+import recovery
+import scale
+from framework_cases import CASES
+from headline_report import STACKS, Samples, draw_chart, format_table
+from limits import measure_limits
+from systems import SYSTEMS
+from systems.system import end_in_order
+
+STEPS_PER_ROUND = 70  # of a stack: enough for two kills, and for the wait for a free node
+OVERHEAD_STEP_MS = 200
+WATCH_S = 20.0  # for each round of undisturbed steps, and of idle nodes
+
+
+class WeightsDiffer(Exception):
+    """A job that was killed has other weights than an undisturbed run."""
+
+
+def measure_stack(name: str, rounds: int) -> Samples:
+    """Kill ranks and nodes of a real stack. Then kill it halfway between two of its own checkpoints."""
+    case, own = CASES[name], CASES[f"{name}_checkpoints"]
+    steps = (rounds + 1) * STEPS_PER_ROUND
+    kills = [("rank", 1)] * (rounds + 1) + [("node", 1)] * rounds
+    halfway = frameworks.EVERY * 3 // 2 - rounds // 2  # each recovery adds a step
+    with frameworks.pacing():
+        with frameworks.cluster(nodes=2) as state_dir:
+            _, undisturbed = frameworks.with_keepstep(state_dir, case, steps, [])
+            recoveries, output = frameworks.with_keepstep(state_dir, case, steps, kills)
+        relaunches, _ = frameworks.with_relaunches(own, 2 * frameworks.EVERY, [("rank", halfway)] * rounds, finish=False)
+    if frameworks.read_weights(case, output) != frameworks.read_weights(case, undisturbed):
+        raise WeightsDiffer
+    nodes = [each for each in recoveries if each.fault == "node"]
+    return {
+        "rank": [each.seconds for each in recoveries[1:] if each.fault == "rank"],
+        "node": [each.seconds for each in nodes],
+        "node_after_notice": [each.seconds - each.notice_s for each in nodes],
+        "lost_steps": [each.lost for each in recoveries],
+        "own_checkpoints": [each.seconds for each in relaunches],
+    }
+
+
+def measure_sharded(rounds: int) -> Samples:
+    shape = scale.SHAPES["sharded"]
+    ours = scale.measure(scale.our_system(shape), shape, rounds)
+    samples = {"plain_copy": [measure_limits(ours.size).copy_s * 1000]}
+    peers = [scale.measure(peer, shape, rounds) for peer in scale.list_peers(shape)]
+    for system, seen in zip(("keepstep", "torchrun", "ray"), (ours, *peers), strict=True):
+        ranks, nodes = seen.costs["rank"][1:], seen.costs.get("node", [])
+        samples[f"{system}_rank"] = [cost.seconds for cost in ranks]
+        samples[f"{system}_node"] = [cost.seconds for cost in nodes]
+        samples[f"{system}_lost_steps"] = [cost.again for cost in (*ranks, *nodes)]
+        samples[f"{system}_stall"] = [seconds * 1000 for seconds in seen.stalls]
+    if not scale.is_exact(ours.facts, shape):
+        raise WeightsDiffer
+    return samples
+
+
+def measure_one_node(name: str, rounds: int) -> Samples:
+    costs, is_equal = one_node.measure(one_node.JOBS[name], rounds)
+    if not is_equal:
+        raise WeightsDiffer
+    return {"lost_steps": [cost.again for cost in costs], "node": [cost.seconds for cost in costs]}
+
+
+def measure_small(rounds: int) -> Samples:
+    """Run the same small script in a row, and kill a rank of the last job. The first start and the first kill do not count."""
+    samples = {}
+    for system, key in (("keepstep", "plain"), ("torchrun", "torchrun")):
+        with tempfile.TemporaryDirectory(prefix="ks-bench-") as folder:
+            seen = recovery.measure(SYSTEMS[key], Path(folder), ranks=2, starts=rounds + 1, kills=rounds + 1)
+        samples[f"{system}_start"] = seen.starts[1:]
+        samples[f"{system}_rank"] = seen.recoveries[1:]
+    return samples
+
+
+def measure_undisturbed(rounds: int) -> Samples:
+    pairs = overhead.measure_pairs(OVERHEAD_STEP_MS, rounds, WATCH_S)
+    return {"bare": [bare.step * 1000 for bare, _ in pairs], "keepstep": [ours.step * 1000 for _, ours in pairs]}
+
+
+def measure_idle(rounds: int) -> Samples:
+    pairs = idle.measure(rounds, WATCH_S)
+    idle.print_table(pairs)
+    return {"ray": [bare.total.cpu * 100 for bare, _ in pairs], "keepstep": [ours.total.cpu * 100 for _, ours in pairs]}
+
+
+def measure_queue(rounds: int) -> Samples:
+    """Use another process, because that program changes the garbage collector's settings. Its figures are medians already."""
+    command = [sys.executable, str(Path(__file__).with_name("busy_queue.py")), "--passes", str(3 * rounds)]
+    figures = json.loads(subprocess.check_output(command))
+    return {name: [figures[f"{name}_s"]] for name in ("scheduler", "all_rules", "with_database")}
+
+
+PARTS: dict[str, Callable[[int], Samples]] = {
+    **{name: partial(measure_stack, name) for name in STACKS},
+    "sharded": measure_sharded,
+    **{name: partial(measure_one_node, name) for name in one_node.JOBS},
+    "small": measure_small,
+    "undisturbed": measure_undisturbed,
+    "idle": measure_idle,
+    "queue": measure_queue,
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", nargs="*", choices=PARTS, help="without names, only write the table and the chart again")
+    parser.add_argument("--rounds", type=int, default=5, help="samples of each figure")
+    parser.add_argument("--output", type=Path, default=Path("build/benchmarks"))
+    args = parser.parse_args()
+    end_in_order()
+    args.output.mkdir(parents=True, exist_ok=True)
+    saved = args.output / "samples.json"
+    results = json.loads(saved.read_text()) if args.only is not None and saved.exists() else {}
+    failed = []
+    for name in PARTS if args.only is None else args.only:
+        print(f"{time.strftime('%H:%M:%S')} {name}", flush=True)
+        results.pop(name, None)
+        try:
+            results[name] = PARTS[name](args.rounds)
+        except Exception:  # the other parts are still worth their time
+            traceback.print_exc()
+            failed.append(name)
+        saved.write_text(json.dumps(results, indent=1))
+    table = format_table(results)
+    (args.output / "table.md").write_text(f"{table}\n")
+    print(f"\n{table}\n")
+    draw_chart(results, args.output / "chart.svg")
+    if failed:
+        sys.exit(f"These parts failed, so the table lacks their rows: {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,112 @@
+"""Turns the samples of ``headline.py`` into its table and its chart."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+Samples = dict[str, list[float]]  # of one part, by name
+Results = Mapping[str, Samples]  # by part
+
+STACKS = {"trl": "TRL", "trainer_fsdp": "Trainer with FSDP", "lightning_fsdp": "Lightning", "deepspeed": "DeepSpeed"}
+ONE_NODE = {"ddp": "DDP", "mirrored": "MirroredStrategy"}
+HEADER = "| | KeepStep | compared to | result | goal |\n|---|---|---|---|---|"
+OUR_COLOR, PEER_COLOR = "#2563eb", "#9ca3af"
+
+
+class Comparison(NamedTuple):
+    """Two samples of a part. ``goal``: the least speedup if ``is_speedup``, and otherwise the largest ratio of ours to the reference."""
+
+    title: str
+    part: str
+    ours: str
+    reference: str
+    reference_name: str
+    unit: str = "s"
+    goal: float | None = None
+    is_speedup: bool = True
+
+
+def _list_comparisons() -> Iterator[Comparison]:
+    for part, name in STACKS.items():
+        yield Comparison(f"{name}: lost node", part, "node", "own_checkpoints", "its own checkpoints", goal=4)
+    yield Comparison("1 GB sharded: lost node", "sharded", "keepstep_node", "ray_node", "Ray Train")
+    yield Comparison("1 GB sharded: killed rank", "sharded", "keepstep_rank", "ray_rank", "Ray Train")
+    yield Comparison("1 GB sharded: killed rank", "sharded", "keepstep_rank", "torchrun_rank", "torchrun", goal=5)
+    yield Comparison("small model: killed rank", "small", "keepstep_rank", "torchrun_rank", "torchrun")
+    yield Comparison("small model: first step of jobs in a row", "small", "keepstep_start", "torchrun_start", "torchrun", goal=5)
+    for part, name in STACKS.items():
+        title = f"{name}: lost node, once it is noticed"
+        yield Comparison(title, part, "node_after_notice", "rank", "a killed rank", goal=1.5, is_speedup=False)
+    stall = "1 GB sharded: stall per snapshot"
+    yield Comparison(stall, "sharded", "keepstep_stall", "torchrun_stall", "`async_save`", "ms")
+    yield Comparison(stall, "sharded", "keepstep_stall", "plain_copy", "a plain copy", "ms", 0.1, is_speedup=False)
+    yield Comparison("undisturbed steps", "undisturbed", "keepstep", "bare", "a bare run", "ms", 1.015, is_speedup=False)
+    yield Comparison("three idle nodes", "idle", "keepstep", "ray", "bare Ray", "% of a core", 1.5, is_speedup=False)
+    queue = "1,000 nodes and 10,000 waiting jobs"
+    yield Comparison(f"{queue}: all rules of a pass", "queue", "all_rules", "scheduler", "its scheduling", goal=1.3, is_speedup=False)
+    yield Comparison(f"{queue}: with the database", "queue", "with_database", "scheduler", "its scheduling", goal=1.3, is_speedup=False)
+
+
+COMPARISONS = tuple(_list_comparisons())
+
+
+def format_table(results: Results) -> str:
+    """Return Markdown with the rows of all parts that have samples. A goal that was missed is bold."""
+    rows = [_format_comparison(one, results[one.part]) for one in COMPARISONS if one.part in results]
+    rows += [_format_lost_steps(name, results[part]) for part, name in ONE_NODE.items() if part in results]
+    return "\n".join([HEADER, *(f"| {' | '.join(cells)} |" for cells in rows)])
+
+
+def _format_comparison(comparison: Comparison, samples: Samples) -> list[str]:
+    ours, reference = samples[comparison.ours], samples[comparison.reference]
+    ratio, goal = median(ours) / median(reference), comparison.goal
+    if comparison.is_speedup:
+        result, is_met = f"{1 / ratio:.1f} times faster", goal is None or 1 / ratio >= goal
+    else:
+        result, is_met = f"{ratio:.{3 if abs(ratio - 1) < 0.1 else 2}f} times", goal is None or ratio <= goal
+    compared = f"{comparison.reference_name}: {_format_samples(reference, comparison.unit)}"
+    return [comparison.title, _format_samples(ours, comparison.unit), compared, result, _format_goal(goal, is_met)]
+
+
+def _format_lost_steps(name: str, samples: Samples) -> list[str]:
+    most = max(samples["lost_steps"])
+    title = f"{name}, 1 GB on one node: lost node"
+    return [title, _format_samples(samples["node"], "s"), "", f"steps lost: at most {most:g}", _format_goal(1, most <= 1)]
+
+
+def _format_samples(values: list[float], unit: str) -> str:
+    middle = median(values)
+    digits = 2 if middle < 1 else 1
+    extremes = f" ({min(values):.{digits}f} to {max(values):.{digits}f})" if len(values) > 1 else ""
+    return f"{middle:.{digits}f} {unit}{extremes}"
+
+
+def _format_goal(goal: float | None, is_met: bool) -> str:
+    if goal is None:
+        return ""
+    return f"{goal:g}: met" if is_met else f"{goal:g}: **missed**"
+
+
+def draw_chart(results: Results, file: Path) -> None:
+    """Draw the seconds to the next new step, with KeepStep and with each alternative."""
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
+
+    shown = [one for one in COMPARISONS if one.part in results and one.is_speedup and one.unit == "s"]
+    figure = Figure(figsize=(9, 1 + 0.55 * len(shown)), layout="constrained")
+    axes = figure.subplots()
+    for row, one in enumerate(shown):
+        bars = [(-0.2, one.ours, "KeepStep", OUR_COLOR), (0.2, one.reference, one.reference_name, PEER_COLOR)]
+        for offset, key, name, color in bars:
+            seconds = median(results[one.part][key])
+            axes.bar_label(axes.barh(row + offset, seconds, 0.38, color=color), [f"{seconds:.1f} s, {name}"], padding=4, fontsize=9)
+    axes.set_yticks(range(len(shown)), [one.title for one in shown])
+    axes.invert_yaxis()
+    axes.margins(x=0.3, y=0.02)
+    axes.set_xlabel("seconds to the next new step (median)")
+    axes.spines[["top", "right"]].set_visible(False)
+    with rc_context({"svg.fonttype": "none", "svg.hashsalt": "keepstep"}):  # small, and equal for equal samples
+        figure.savefig(file, metadata={"Date": None})
