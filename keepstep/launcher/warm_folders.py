@@ -25,7 +25,7 @@ SETTINGS_BYTES, MOST_SETTINGS = 2**16, 100  # that we compare of a file, and of 
 class RememberedPaths:
     """The paths below ``cwd`` and ``tmp`` that Python's objects hold, such as that of torch's compile cache.
 
-    ``places``: (dict or list, key, path). ``is_movable``: no path below ``cwd`` is in another place, such as a tuple."""
+    ``places``: (dict, list or class, key, path). ``is_movable``: no path below ``cwd`` is in another place, such as a tuple."""
 
     def __init__(self, cwd: str, tmp: str) -> None:
         for folder in [folder for folder in sys.path_importer_cache if is_below(str(folder), cwd)]:
@@ -34,13 +34,15 @@ class RememberedPaths:
         gc.unfreeze()
         gc.collect()
         holders = list(find_path_holders(cwd, tmp))
+        classes = _find_classes()
         self.places: list[tuple[Any, Any, str | Path]] = []
         self.is_movable = True
         harmless = set(map(id, (cwd, *sys.path)))  # our own argument, and the keys of the import system's caches
         for holder, paths in holders:
             container = holder if isinstance(holder, dict | list) else getattr(holder, "__dict__", None)
             items = enumerate(container) if isinstance(container, list) else container.items() if isinstance(container, dict) else ()
-            found = [(container, key, value) for key, value in items if type(value) in (str, PosixPath) and value in paths]
+            place = classes.get(id(container), container)
+            found = [(place, key, value) for key, value in items if type(value) in (str, PosixPath) and value in paths]
             self.places += found
             if len(found) < len(paths) and any(cwd in str(path) for path in paths if id(path) not in harmless):
                 self.is_movable = False
@@ -52,13 +54,23 @@ class RememberedPaths:
         """Change all remembered paths, and make the temporary folders that the imports have made. Raises OSError."""
         self._targets = {self.cwd: cwd, self.tmp: tmp}
         for container, key, path in self.places:
-            container[key] = type(path)(self.translate(str(path)))
+            moved = type(path)(self.translate(str(path)))
+            if isinstance(container, type):
+                setattr(container, key, moved)  # Python caches a class's attributes, so a write to its dict would not show
+            else:
+                container[key] = moved
         for folder in self._made:
             os.makedirs(self.translate(folder), 0o700, exist_ok=True)
 
     def translate(self, text: str) -> str:
         """Return ``text`` with the folders of the last ``move``."""
         return re.sub(rf"({re.escape(self.tmp)}|{re.escape(self.cwd)})(?![\w.-])", lambda match: self._targets[match[0]], text)
+
+
+def _find_classes() -> dict[int, type]:
+    """Return all classes, by the id of the dict that has their attributes."""
+    classes = (one for one in gc.get_objects() if issubclass(type(one), type))
+    return {id(attributes): one for one in classes for attributes in gc.get_referents(vars(one))}
 
 
 def is_below(path: str, folder: str) -> bool:

@@ -132,7 +132,8 @@ class WarmImports:
                 raise Refused(reason)
             return
         depends_on_code = any(not reason.endswith(NOT_INHERITED) for reason in self.ready.left_to_ranks.values())
-        if os.getcwd() != self._paths.cwd and (self.holds_job_files or depends_on_code or not self._paths.is_movable):
+        names_folder = any(self._paths.cwd in text for text in (*env.values(), *config.command))  # then those paths must not move
+        if os.getcwd() != self._paths.cwd and (self.holds_job_files or depends_on_code or names_folder or not self._paths.is_movable):
             raise Refused("the imports depend on the folder of another job")
         of_script = _names_in_script(config) | passed_as_arguments(env, self._environment, config.command, self.first_job.command)
         self._compare_variables(env, self._environment, of_script)

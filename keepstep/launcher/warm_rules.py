@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -82,14 +83,20 @@ class WarmState:
     used_at: float
     resident_bytes: int
     importing_s: float = 0.0
+    uid: int = 0
 
 
 def to_end(running: Sequence[WarmState], allowed: Collection[str], machine_bytes: int, memory_percent: float) -> list[WarmState]:
-    """Return the warm launchers that must end. Those that were used last stay, as far as they fit the budget."""
+    """Return the warm launchers that must end. Those that were used last stay, as far as they fit the budget.
+
+    The Unix user that takes the most memory gives way first, so no project can push out the others."""
     if memory_percent >= SHORT_MEMORY_PERCENT:
         return list(running)
     room, ended = max(LEAST_BUDGET_BYTES, BUDGET_SHARE * machine_bytes), []
-    for one in sorted(running, key=lambda one: (one.importing_s > 0, one.used_at), reverse=True):  # a job waits for an import
+    used = Counter[int]()
+    for one in running:
+        used[one.uid] += one.resident_bytes
+    for one in sorted(running, key=lambda one: (-used[one.uid], one.importing_s > 0, one.used_at), reverse=True):  # a job awaits an import
         if one.framework not in allowed or one.importing_s > STUCK_S or one.resident_bytes > room:
             ended.append(one)
         else:

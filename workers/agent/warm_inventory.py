@@ -90,7 +90,7 @@ def _survey(folder: Path) -> Iterator[tuple[psutil.Process, WarmState, tuple[str
 
 def _read_state(home: Path, process: psutil.Process) -> WarmState:
     importing_s = 0.0 if (home / SOCKET).exists() else max(1.0, time.time() - process.create_time())
-    return WarmState(framework_of(home), last_use(home), process.memory_info().rss, importing_s)
+    return WarmState(framework_of(home), last_use(home), process.memory_info().rss, importing_s, process.uids().real)
 
 
 def _read_libraries(home: Path) -> tuple[str, ...]:

@@ -54,6 +54,7 @@ IMPORT_S = 60.0  # no job waits for a base launcher that has imported for longer
 IMPORT_POLL_S = 0.02
 FORK_S = 30.0  # it first checks thousands of files, which is slow on network storage but never slower than importing them
 REAP_S = 5.0
+MOST_ALIKE = 8  # warm launchers of one project, runtime and set of GPUs; a new job may have to ask each
 FAILURES = (OSError, psutil.Error, subprocess.SubprocessError)
 
 
@@ -174,16 +175,17 @@ class WarmLauncher:
         """Return a launcher that serves ``link``, as a fork of this base launcher or of one with the job's libraries.
 
         Raises NotWarm, and then ``link`` is unused."""
-        family = f"{self._framework}-{_digest(project, self.runtime.key)}-"
-        own = self._sibling(family + _digest(*map(request.env.get, ("KEEPSTEP_JOB_ID", *NO_GPUS))))
+        family = f"{self._framework}-{_digest(project, self.runtime.key, *map(request.env.get, NO_GPUS))}-"
+        own = self._sibling(family + _digest(request.env.get("KEEPSTEP_JOB_ID")))
         try:
             register_node(self.home.parent)
-            for home in sorted(self.home.parent.glob(f"{family}*"), key=last_use, reverse=True):
-                if (other := self._sibling(home.name)).is_ready:
-                    with contextlib.suppress(NotWarm, *FAILURES):
-                        return await other._fork_when_ready(link, request)
-                    if home == own.home:
-                        await own._end()
+            homes = sorted(self.home.parent.glob(f"{family}*"), key=last_use, reverse=True)
+            ready = [other for home in homes if (other := self._sibling(home.name)).is_ready]
+            for place, other in enumerate(ready, 1):
+                with contextlib.suppress(NotWarm, *FAILURES):
+                    return await other._fork_when_ready(link, request)
+                if other.home == own.home or place >= MOST_ALIKE:
+                    await other._end()
             return await self._import_and_fork(own, link, request)
         except FAILURES as error:
             raise NotWarm(f"the warm launcher cannot be used: {error}") from error

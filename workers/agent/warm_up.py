@@ -22,15 +22,16 @@ from workers.agent.rank_environment import node_environment
 from workers.agent.ranks import Ranks
 from workers.agent.ray_settings import copy_parent_settings
 from workers.agent.warm_launchers import warm_launcher_for
-from workers.checkpoint.storage import open_folder, read_small
+from workers.checkpoint.storage import local_path, open_folder, read_small
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.secrets import Secrets
 from workers.preparation.bundle import unpack
 from workers.preparation.context import CannotPrepare, Preparation
 from workers.preparation.node import prepare_node
+from workers.system.private_files import explain_planted
 from workers.system.processes import MARK, SHM, make_folders, node_mark, temporary_folder
 from workers.system.sweeper import sweep_at_exit
-from workers.system.unix_users import own
+from workers.system.unix_users import choose_umask, own
 
 PROBLEM_CHARACTERS = 500
 
@@ -55,6 +56,8 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
         raise CannotPrepare(f"over {ROOMY_MEMORY_PERCENT} % of its memory is in use")
     copy_parent_settings()
     sweep_at_exit(spec.key)
+    if spec.unix_user and spec.unix_user.gets_folder:
+        choose_umask(Path(spec.storage_url))  # as an agent does, because ranks inherit it from the warm launcher
     user = spec.unix_user and replace(spec.unix_user, gets_folder=False, earlier_folders=())
     spec = replace(spec, unix_user=user, inputs=(), parent_url=None)
     isolation = isolate(spec, mark)
@@ -96,6 +99,8 @@ def _copy_job(spec: GroupSpec, home: Path) -> None:
         return
     from workers.preparation import lock, pulling, resolving  # most jobs need none of their imports
 
+    if (folder := local_path(spec.storage_url)) and (planted := explain_planted(folder)):
+        raise CannotPrepare(planted)
     for name in (lock.NAME, pulling.PIN) if spec.in_container else (lock.NAME,):
         (home / name).write_bytes(read_small(open_folder(spec.storage_url), name, resolving.LARGEST_LOCK))
     if outside := lock.outside_folders(lock.Lock.parse((home / lock.NAME).read_text())):

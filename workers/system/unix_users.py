@@ -120,12 +120,17 @@ def check_ray(name: str) -> None:
         raise CannotSwitch(f"Ray has no token, so {name} could run programs as root; set RAY_AUTH_MODE=token and {TOKEN} on all machines")
 
 
-def hand_over(folder: Path, account: pwd.struct_passwd) -> None:
-    """Create a folder for the user, or make it the owner of all in it. Only call this where users cannot write above. Raises OSError."""
-    above = folder.parent.stat().st_mode
-    shared = above & 0o022 == 0o020  # with the server's group, which must be able to read and delete
+def choose_umask(folder: Path) -> bool:
+    """Return whether ``folder`` is shared with the server's group. Then let that group read and delete our files. Raises OSError."""
+    shared = folder.parent.stat().st_mode & 0o022 == 0o020
     if shared:
         os.umask(0o007)
+    return shared
+
+
+def hand_over(folder: Path, account: pwd.struct_passwd) -> None:
+    """Create a folder for the user, or make it the owner of all in it. Only call this where users cannot write above. Raises OSError."""
+    shared = choose_umask(folder)
     folder.mkdir(mode=0o770 if shared else 0o700, exist_ok=True)
     with closing(os.open(folder, FOLDER_HANDLE)) as handle:
         if os.fstat(handle).st_uid != account.pw_uid:

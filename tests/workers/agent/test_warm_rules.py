@@ -61,6 +61,11 @@ def test_the_launchers_that_were_used_last_fill_the_budget(machine_gib: int, end
     assert [one.used_at for one in to_end(running, ["jax"], machine_gib * 2**30, 50)] == ended
 
 
+def test_a_user_with_many_imports_cannot_push_out_another() -> None:
+    victim, flood = WarmState("jax", 0, 2**29, uid=1), [WarmState("jax", 9, 2**25, 1, uid=2)] * 500
+    assert set(to_end([victim, *flood], ["jax"], 2**33, 50)) == set(flood)
+
+
 def test_only_a_variable_that_changes_with_an_argument_is_for_the_script() -> None:
     job, first = {"LR": "0.2", "BATCH": "8", "MODE": "1"}, {"LR": "0.1", "BATCH": "4", "MODE": "0"}
     assert passed_as_arguments(job, first, ["--lr=0.2", "8", "0", "1"], ["--lr=0.1", "4", "0", "1"]) == {"LR", "BATCH"}

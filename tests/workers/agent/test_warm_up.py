@@ -15,11 +15,13 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.conftest import wait_for
+from tests.users import needs_root
 from tests.workers.make import spec
 from tests.workers.preparation.index import wheel
+from workers.agent import warm_up
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import cache
-from workers.preparation.context import Preparation
+from workers.preparation.context import CannotPrepare, Preparation
 from workers.preparation.node import prepare_node
 from workers.system.processes import leftover_groups
 
@@ -58,3 +60,14 @@ def test_only_the_runtime_stays_after_a_kill(tmp_path: Path, monkeypatch: pytest
     assert python.exists()
     assert not list(storage.rglob(f"*-{process.pid}.log"))
     assert {path.name for path in storage.iterdir()} <= {"pylock.toml", "preparation"}
+
+
+@needs_root
+def test_a_lock_that_another_user_has_planted_is_refused(tmp_path: Path) -> None:
+    (planted := tmp_path / "scratch/job").mkdir(parents=True)
+    planted.parent.chmod(0o1777)
+    (planted / "pylock.toml").touch()
+    os.chown(planted, 4242, 4242)
+    job = spec(1, framework="plain", runtime=RuntimeSpec(packages=("numpy",)), bundle_url=None, storage_url=str(planted))
+    with pytest.raises(CannotPrepare, match="all users can write in"):
+        warm_up._copy_job(job, tmp_path / "home")

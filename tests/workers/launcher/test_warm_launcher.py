@@ -214,12 +214,15 @@ importer, setting, verbose = os.getpid(), os.getenv("SETTING"), "--verbose" in s
 paths = [os.path.abspath("a"), {"b": os.path.abspath("b")}, pathlib.Path.cwd() / "c"]
 scratch, url = tempfile.mkdtemp(), f"sqlite:///{os.getcwd()}/runs.db"
 os.environ["EXPORTED"] = os.getcwd()
+class Config: out = os.path.abspath("out")
+def read_out(): return Config.out
+for _ in range(100): read_out()  # so that Python caches it
 """
 USES_LIBRARY = """
 import json, os, peft, tempfile
 here, rate = os.getcwd(), os.getenv("LR")
 assert [peft.paths[0], peft.paths[1]["b"], str(peft.paths[2])] == [f"{here}/{name}" for name in "abc"]
-assert peft.url == f"sqlite:///{here}/runs.db"
+assert (peft.url, peft.read_out()) == (f"sqlite:///{here}/runs.db", f"{here}/out")
 assert os.path.isdir(peft.scratch) and peft.scratch.startswith(tempfile.gettempdir())
 assert (os.environ["EXPORTED"], peft.setting) == (here, os.getenv("SETTING"))
 print(json.dumps([peft.importer, "first-value" in f"{os.environ} {open('/proc/self/environ').read()}"]))
@@ -277,6 +280,22 @@ def test_a_job_that_could_notice_gets_its_own_import(
     assert (other_gpu := run_member(tmp_path, warm, gpus_per_node=1)) != first
     library.write_text(f"{LIBRARY}# upgraded")
     assert run_member(tmp_path, warm, gpus_per_node=1) != other_gpu
+
+
+@pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
+def test_a_job_may_name_the_folder_of_the_job_before(tmp_path: Path, warm: WarmLauncher, library: Path) -> None:
+    script = "import json, os, peft; print(json.dumps([peft.setting, os.environ['SETTING']]))"
+    cache, _ = run_member(tmp_path, warm, script, env={"SETTING": "$PWD/cache"})
+    assert run_member(tmp_path, warm, script, env={"SETTING": cache}) == (cache, cache)
+
+
+@pytest.mark.parametrize("warm", ["pytorch"], indirect=True)
+def test_imports_that_fit_no_later_job_do_not_pile_up(
+    tmp_path: Path, warm: WarmLauncher, library: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(warm_launchers, "MOST_ALIKE", 2)
+    importers = [run_member(tmp_path, warm, env={"SETTING": setting})[0] for setting in "123"]
+    assert [is_gone(pid) for pid in importers] == [True, False, False]
 
 
 @pytest.mark.exhaustive
