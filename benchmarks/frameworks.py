@@ -16,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime
@@ -46,7 +46,7 @@ class Recovery(NamedTuple):
     fault: str
     lost: int | None
     seconds: float
-    first_step_s: float = math.nan  # from the restored state to the next new step, with compilation
+    phases_s: Mapping[str, float] = {}  # as in the incident; first_step includes compilation
     notice_s: float = math.nan  # from the kill until KeepStep knew of it
 
 
@@ -137,10 +137,9 @@ class RunningJob:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         at, incident = wait_for(lambda: self.recoveries(killed_at) or self.pause(), LIMIT_S, "the recovery")[0]
-        phases_s = {phase: round(ms / 1000, 2) for phase, ms in incident["phases_ms"].items()}
+        phases_s = {phase: ms / 1000 for phase, ms in incident["phases_ms"].items()}
         noticed_at = at - incident["recovery_seconds"] + phases_s.get("detect", 0.0)
-        print(f"  {fault}: {at - killed_at:.2f} s, {phases_s}", file=sys.stderr, flush=True)
-        return Recovery(fault, incident["lost_steps"], at - killed_at, phases_s.get("first_step", math.nan), noticed_at - killed_at)
+        return Recovery(fault, incident["lost_steps"], at - killed_at, phases_s, noticed_at - killed_at)
 
 
 def with_keepstep(state_dir: Path, case: Case, steps: int, kills: Kills) -> Outcome:
@@ -168,7 +167,8 @@ def launched(case: Relaunch, steps: int, folder: str) -> Iterator[Iterator[str]]
             given = place | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": master, **case.env(rank, ports)}
             env = environment() | {name: str(value) for name, value in given.items()}
             output = subprocess.DEVNULL if rank else subprocess.PIPE
-            ranks.append(stack.enter_context(subprocess.Popen(command, cwd=folder, env=env, stdout=output, text=True)))
+            process = subprocess.Popen(command, cwd=folder, env=env, stdout=output, stderr=subprocess.STDOUT, text=True)
+            ranks.append(stack.enter_context(process))
         for process in ranks:
             stack.callback(process.kill)
         yield iter(ranks[0].stdout or ())
@@ -196,6 +196,8 @@ def with_relaunches(case: Relaunch, steps: int, kills: Kills, finish: bool = Tru
                         set_pace(SLEEP_S)
                         killed_at = time.time()
                         break
+    if len(recoveries) < len(kills):
+        raise RuntimeError(f"{case.script} did not recover. Its last output: {output[-1000:]}")
     return recoveries, output
 
 
@@ -235,8 +237,8 @@ def measure(state_dir: Path, case: Case | Relaunch, steps: int, faults: Sequence
     for variant, kills in runs:
         recoveries, weights = train(variant, kills)
         verdict = "equal" if weights == undisturbed else "differ" if train(case, [])[1] == undisturbed else "differ, even without kills"
-        for i, (fault, lost, seconds, first_step_s, _) in enumerate(recoveries):
-            first = "-" if math.isnan(first_step_s) else f"{first_step_s:.2f}"
+        for i, (fault, lost, seconds, phases_s, _) in enumerate(recoveries):
+            first = f"{phases_s['first_step']:.2f}" if "first_step" in phases_s else "-"
             title, compared = ("", "") if i else (variant.title, verdict)
             killed = fault if i else f"{fault}, first recovery"
             yield f"| {title} | {killed} | {'-' if lost is None else lost} | {seconds:.2f} | {first} | {compared} |"

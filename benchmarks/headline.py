@@ -14,7 +14,7 @@ import sys
 import tempfile
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -25,7 +25,7 @@ import overhead
 import recovery
 import scale
 from framework_cases import CASES
-from headline_report import STACKS, Samples, draw_chart, format_table
+from headline_report import PHASES, STACKS, Samples, draw_chart, format_phases, format_table
 from limits import measure_limits
 from systems import SYSTEMS
 from systems.system import end_in_order
@@ -37,6 +37,11 @@ WATCH_S = 20.0  # for each round of undisturbed steps, and of idle nodes
 
 class WeightsDiffer(Exception):
     """A job that was killed has other weights than an undisturbed run."""
+
+
+def collect_phases(fault: str, recoveries: Sequence[Mapping[str, float]]) -> Samples:
+    """``recoveries``: the seconds of each one, by phase."""
+    return {f"{fault}_{phase}": [seconds.get(phase, 0.0) for seconds in recoveries] for phase in PHASES}
 
 
 def measure_stack(name: str, rounds: int) -> Samples:
@@ -52,9 +57,11 @@ def measure_stack(name: str, rounds: int) -> Samples:
         relaunches, _ = frameworks.with_relaunches(own, 2 * frameworks.EVERY, [("rank", halfway)] * rounds, finish=False)
     if frameworks.read_weights(case, output) != frameworks.read_weights(case, undisturbed):
         raise WeightsDiffer
-    nodes = [each for each in recoveries if each.fault == "node"]
+    ranks, nodes = recoveries[1 : rounds + 1], recoveries[rounds + 1 :]
     return {
-        "rank": [each.seconds for each in recoveries[1:] if each.fault == "rank"],
+        **collect_phases("rank", [each.phases_s for each in ranks]),
+        **collect_phases("node", [each.phases_s for each in nodes]),
+        "rank": [each.seconds for each in ranks],
         "node": [each.seconds for each in nodes],
         "node_after_notice": [each.seconds - each.notice_s for each in nodes],
         "lost_steps": [each.lost for each in recoveries],
@@ -66,6 +73,8 @@ def measure_sharded(rounds: int) -> Samples:
     shape = scale.SHAPES["sharded"]
     ours = scale.measure(scale.our_system(shape), shape, rounds)
     samples = {"plain_copy": [measure_limits(ours.size).copy_s * 1000]}
+    phases_s = [{phase: ms / 1000 for phase, ms in incident["phases_ms"].items()} for incident in ours.incidents]
+    samples |= collect_phases("rank", phases_s[1 : rounds + 1]) | collect_phases("node", phases_s[rounds + 1 :])
     peers = [scale.measure(peer, shape, rounds) for peer in scale.list_peers(shape)]
     for system, seen in zip(("keepstep", "torchrun", "ray"), (ours, *peers), strict=True):
         ranks, nodes = seen.costs["rank"][1:], seen.costs.get("node", [])
@@ -145,7 +154,7 @@ def main() -> None:
             traceback.print_exc()
             failed.append(name)
         saved.write_text(json.dumps(results, indent=1))
-    table = format_table(results)
+    table = f"{format_table(results)}\n\n{format_phases(results)}"
     (args.output / "table.md").write_text(f"{table}\n")
     print(f"\n{table}\n")
     draw_chart(results, args.output / "chart.svg")

@@ -13,6 +13,7 @@ Results = Mapping[str, Samples]  # by part
 STACKS = {"trl": "TRL", "trainer_fsdp": "Trainer with FSDP", "lightning_fsdp": "Lightning", "deepspeed": "DeepSpeed"}
 ONE_NODE = {"ddp": "DDP", "mirrored": "MirroredStrategy"}
 HEADER = "| | KeepStep | compared to | result | goal |\n|---|---|---|---|---|"
+PHASES = ("detect", "stop", "launch", "load", "restore", "first_step")
 OUR_COLOR, PEER_COLOR = "#2563eb", "#9ca3af"
 
 
@@ -58,6 +59,16 @@ def format_table(results: Results) -> str:
     rows = [_format_comparison(one, results[one.part]) for one in COMPARISONS if one.part in results]
     rows += [_format_lost_steps(name, results[part]) for part, name in ONE_NODE.items() if part in results]
     return "\n".join([HEADER, *(f"| {' | '.join(cells)} |" for cells in rows)])
+
+
+def format_phases(results: Results) -> str:
+    """Return Markdown with the median seconds of each phase of KeepStep's recoveries."""
+    lines = [f"| | killed | {' | '.join(PHASES)} |", "|---" * (len(PHASES) + 2) + "|"]
+    for part, name in (STACKS | {"sharded": "1 GB sharded"}).items():
+        for fault in ("rank", "node") if part in results else ():
+            cells = [f"{median(results[part][f'{fault}_{phase}']):.2f}" for phase in PHASES]
+            lines.append(f"| {name} | a {fault} | {' | '.join(cells)} |")
+    return "\n".join(lines)
 
 
 def _format_comparison(comparison: Comparison, samples: Samples) -> list[str]:

@@ -21,12 +21,12 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from headline_report import PHASES
 from kills import Cost, first_step, kill, settle, split_first
 from systems import LOSING_NODES, SYSTEMS
 from systems.system import Service, System, end_in_order
 
 FAULTS = {"rank": SYSTEMS, "node": LOSING_NODES}
-PHASES = ("detect", "stop", "launch", "load", "restore", "first_step")
 
 
 @dataclass

@@ -21,7 +21,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from kills import Cost, first_step, kill, split_first
+from kills import Cost, first_step, kill, settle, split_first
 from limits import Limits, measure_limits
 from recovery import spread
 from systems.bare import Bare
@@ -65,6 +65,7 @@ class Measured:
     facts: list[dict[str, Any]] = field(default_factory=list)
     calm: list[dict[str, Any]] = field(default_factory=list)
     memory: list[int] = field(default_factory=list)
+    incidents: list[dict[str, Any]] = field(default_factory=list)
 
     @property
     def stalls(self) -> list[float]:
@@ -140,7 +141,8 @@ def measure(system: System, shape: Shape, kills: int) -> Measured:
                 for remainder in first + spread_kills(kills):
                     seen.costs.setdefault(fault, []).append(kill_in_step(system, target, remainder, chance.uniform(0, SLEEP_S)))
                     print(f"{system.name}, {shape}, {fault}: {seen.costs[fault][-1]}", flush=True)
-            seen.facts = facts_of(job)
+            settle(job, 1)  # an incident closes shortly after the step that ends it
+            seen.facts, seen.incidents = facts_of(job), job.incidents()
     return seen
 
 
