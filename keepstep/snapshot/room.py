@@ -29,6 +29,12 @@ def free_bytes(shm: Path, evict: bool = False) -> int:
     return min([shutil.disk_usage(shm).free, *_of_machine(), *_of_groups(evict)])
 
 
+def free_bytes_of_others(shm: Path) -> int:
+    """Like ``free_bytes``, without the limit of this process's innermost cgroup. Raises OSError."""
+    above = [left for folder in memory_groups(os.getpid())[1:] for left in _left(folder, evict=False)]
+    return min([shutil.disk_usage(shm).free, *_of_machine(), *above])
+
+
 def free_memory() -> int:
     """Return how many bytes of private memory this process can add now; 0 if that is unknown."""
     return min([*_of_machine(), *_of_groups(evict=False)], default=0)

@@ -69,7 +69,7 @@ class _Copy:
     def leave(self, why: str) -> None:
         assert self.site.holder is not None
         self.why_left = f"node {self.site.holder.label} {why}"
-        self.site = CopySite(self.site.attempt, self.site.memory_gb)
+        self.site = CopySite(self.site.attempt, self.site.memory_gb, last_state_on=self.site.last_state_on)
 
 
 def assign_holders(steps: Mapping[str, JobStep], world: World, placed: Mapping[str, Sequence[str]], now: float) -> dict[str, JobStep]:
@@ -93,7 +93,7 @@ def assign_holders(steps: Mapping[str, JobStep], world: World, placed: Mapping[s
         candidates = _Candidates(world, copies, spare_gb)
         for copy in _take_turns(seeking, now):
             candidates.appoint(copy)
-    return {copy.job.id: _record(steps[copy.job.id], copy, now) for copy in copies if copy.site is not copy.job.turn.copy}
+    return {copy.job.id: _record(steps[copy.job.id], copy, now) for copy in copies if copy.site != copy.job.turn.copy}
 
 
 def _find_copy(job: Job, attempt: Attempt, world: World) -> _Copy | None:
@@ -102,6 +102,9 @@ def _find_copy(job: Job, attempt: Attempt, world: World) -> _Copy | None:
     if attempt.state is AttemptState.ENDED or not (site or (report and report.copy_bytes)):
         return None
     copy = _Copy(job, attempt, report, site or CopySite(attempt.number, 0.0))
+    if report is not None and report.needs_copy != (copy.site.last_state_on is not None):
+        holder = copy.site.holder or report.copy_holder
+        copy.site = replace(copy.site, last_state_on=holder.node_id if holder and report.needs_copy else None)
     if report is None or not copy.trains:
         return copy if site else None
     memory_gb = math.ceil(10 * (report.copy_bytes / 2**30 + AGENT_GB)) / 10  # rounded, so that it seldom changes

@@ -17,7 +17,7 @@ from typing import Any
 
 from keepstep.snapshot.format import NodeShare
 from keepstep.snapshot.reclaiming import REQUEST, WAIT_S, listen_for_jobs
-from keepstep.snapshot.room import free_bytes, fullest_percent
+from keepstep.snapshot.room import free_bytes, free_bytes_of_others, fullest_percent
 from keepstep.snapshot.slots import copy_path, slot_path
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.isolation import isolate
@@ -41,6 +41,7 @@ from workers.system.processes import SHM, make_folders, node_mark, remove_folder
 from workers.system.unix_users import own
 
 FULL_PERCENT = 92.0  # Ray's memory monitor kills processes from 95 on
+MEMORY_FACTOR = 2.5  # times the job's memory, as the limit with a Unix user: two steps, and a margin
 MEMORY_POLL_S = 1.0
 UNSORTED = 0  # in place of a lineup's hash, so that the coordinator sends ``Adopt`` before it counts on the copies
 
@@ -54,7 +55,9 @@ class CopyHolder:
         self.incarnation, self.version = uuid.uuid4().hex, 1
         self.leader = Leader(place.node_id)
         self._mark = node_mark(spec.key, place.index, owner)
-        isolation = isolate(spec, self._mark)
+        resources = replace(spec.resources, memory_gb=MEMORY_FACTOR * spec.resources.memory_gb)
+        isolation = isolate(replace(spec, resources=resources), self._mark)
+        self._count_room = free_bytes_of_others if isolation.cgroups else free_bytes
         self._problem = isolation.problem
         self.shm = own(SHM) / self._mark
         self.keeper = StateKeeper(self.shm, isolation.key)
@@ -180,7 +183,7 @@ class CopyHolder:
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
             async with asyncio.timeout(2 * WAIT_S):
                 (wanted,) = REQUEST.unpack(await reader.readexactly(REQUEST.size))
-                if wanted <= free_bytes(self.shm.parent):  # the job has hit a limit of its own
+                if wanted <= self._count_room(self.shm.parent):  # the job has hit a limit of its own
                     return
                 if self.store.shortage is None:
                     await asyncio.to_thread(self.store.give_way, "a job needs its memory")

@@ -110,16 +110,19 @@ class Agents:
 
     async def _find_holders(self) -> dict[int, Found]:
         """Ask the copy holder for the saved state, which is the only record of its place."""
-        answers: dict[int, Found] = {}
         try:
-            for agent in await asyncio.to_thread(find_holders, self._key, set(self.seen)):
-                found: Found = await asyncio.wait_for(agent.follow.remote(0), FOLLOW_S)
-                place = found.state.group.roster.copy.holder if found.state else None
-                if place is not None and place.index == found.status.index:
-                    self._add([place])
-                    self._agents[place.index], answers[place.index] = agent, found
+            agents = await asyncio.to_thread(find_holders, self._key, set(self.seen))
         except Exception as error:
-            _log.warning("a copy holder does not respond: %s", error)
+            _log.warning("the copy holders cannot be listed: %s", error)
+            return {}
+        calls = (asyncio.wait_for(agent.follow.remote(0), FIND_S) for agent in agents)
+        answers: dict[int, Found] = {}
+        for agent, found in zip(agents, await asyncio.gather(*calls, return_exceptions=True), strict=True):
+            if isinstance(found, BaseException):
+                _log.warning("a copy holder does not respond: %s", found)
+            elif found.state and (place := found.state.group.roster.copy.holder) and place.index == found.status.index:
+                self._add([place])
+                self._agents[place.index], answers[place.index] = agent, found
         return answers
 
     async def _find_agent(self, index: int) -> Found | None:

@@ -4,7 +4,7 @@
                                     -> withdrawn or failed, and the training node has answered since: retired
 
 No restart waits for a holder or counts on its copy, unless it is leaving. A holder with discarded steps is retired with them.
-The server writes the events about holders that come and go.
+A silent one leaves only if the job would otherwise go back to storage. The server writes the events about holders that come and go.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from workers.policy.locating import without_storage
 TRAINED_S = 20.0  # shorter jobs need no copy
 SILENT_S, START_S = 10.0, 60.0  # without an answer, before a holder has failed; the latter for its first one
 SHUN_S, LONGEST_SHUN_S = 30.0, 3600.0  # before a node that has failed holds the copy again; it doubles
+CALM_S = 2 * LONGEST_SHUN_S  # without a failure, before the doubling starts over
 GRANT_S = 4.0  # for the server to grant a replacement
 MIB = 1 << 20
 _ENDS = (Stage.CLOSING, Stage.ENDED)
@@ -127,8 +128,9 @@ def _judge_holder(group: Group, seen: Observation, holder: NodePlace, agent: Age
     problem = _find_problem(seen, agent)
     has_failed = is_urgent or is_silent or agent.node_lost or problem is not None
     if has_failed and not copy.must_go:
-        until = now + min(LONGEST_SHUN_S, SHUN_S * 2 ** min(copy.failures, 10))
-        group = group.with_copy(failed=copy.failed | {holder.node_id: until}, failures=copy.failures + 1)
+        failures = copy.failures if now - copy.failed_at < CALM_S else 0
+        until = now + min(LONGEST_SHUN_S, SHUN_S * 2 ** min(failures, 10))
+        group = group.with_copy(failed=copy.failed | {holder.node_id: until}, failures=failures + 1, failed_at=now)
         if problem is not None:
             group = group.say(now, EventReason.NODES_CHANGING, f"node {holder.label} cannot keep a copy of the job's state: {problem}")
     must_go = copy.must_go or has_failed or copy.granted != holder
@@ -151,14 +153,21 @@ def _is_needed(group: Group, seen: Observation, agent: AgentSeen, now: float) ->
         return False
     if group.roster.lost:
         return True
-    if group.stage not in _CHOOSES_STATE or not _responds(agent):
+    if group.stage not in _CHOOSES_STATE:
         return False
+    if not _responds(agent):
+        return all_stopped(seen) and _find_own_step(group, seen) == (group.checkpoint_step or 0) < (group.best_step or 0)
     if gone_agents(seen, now):
         return group.stage in _SAVES or group.roster.untried
     if group.roster.untried or not all_stopped(seen):
         return group.roster.untried
+    return _copy_of(agent).step > _find_own_step(group, seen)
+
+
+def _find_own_step(group: Group, seen: Observation) -> int:
+    """Return the newest step that the job can restore without its holder."""
     newest = without_storage(group, seen)
-    return _copy_of(agent).step > max(newest.step if newest else 0, group.checkpoint_step or 0)
+    return max(newest.step if newest else 0, group.checkpoint_step or 0)
 
 
 def _is_barred(group: Group, step: int) -> bool:

@@ -146,7 +146,8 @@ class CopyState:
     must_go: bool = False  # the holder is withdrawn or has failed
     is_urgent: bool = False  # its node is short of memory, or shuts down
     failed: dict[str, float] = field(default_factory=dict)  # node id -> until when it should hold no copy
-    failures: int = 0
+    failures: int = 0  # of holders, without a long calm in between
+    failed_at: float = 0.0  # of the last one
 
     @property
     def last_index(self) -> int:
@@ -322,6 +323,11 @@ class Group:
     def has_only_copy(self) -> bool:
         """Whether the job's only node is lost, and it wants another one for the state on its copy holder."""
         return self.roster.needs_copy and len(self.roster.lost) == len(self.spec.nodes) == 1 and not self.roster.vacates
+
+    @property
+    def is_only_on_holder(self) -> bool:
+        """Whether a replacement has joined, but only the copy holder has the job's state so far."""
+        return self.roster.untried and self.roster.needs_copy and len(self.roster.leaving) == 1
 
     def with_roster(self, **changes: Any) -> Group:
         return replace(self, roster=replace(self.roster, **changes))

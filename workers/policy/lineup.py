@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason
 from workers.contract.messages import NodePlace, NodeReport
-from workers.policy.group import AGENT_RETURN_S, AgentSeen, Group, Observation, Roster, Spare
+from workers.policy.group import AGENT_RETURN_S, AgentSeen, Group, Observation, Roster, Spare, Stage
 from workers.policy.lost_nodes import losses
 
 SHUN_S = 600.0  # a node that failed the job is not granted to it again for this long
@@ -63,6 +63,8 @@ def _retire_gone(group: Group, agents: Mapping[int, AgentSeen], now: float) -> G
     """Give up on leaving nodes that can no longer hand over their state."""
     roster = group.roster
     gone = tuple(place for place in roster.leaving if _why_gone(agents[place.index], now))
+    if group.has_only_copy and group.stage is Stage.REPLACING and not roster.spares:  # the job has to wait anyway
+        gone = tuple(place for place in gone if agents[place.index].node_lost)
     return group.with_roster(leaving=tuple(place for place in roster.leaving if place not in gone), retired=roster.retired + gone)
 
 

@@ -80,6 +80,9 @@ def save_copy(group: Group, seen: Observation, now: float) -> Turn:
 
 
 def _has_node_before_storage(group: Group, now: float) -> bool:
+    """Return whether the holder cannot save its copy, but a node can take it."""
+    if group.checkpointing.last_problem is not None:
+        return bool(group.roster.spares)
     return group.storage_wait is not None and best_lineup(group, now) is not None
 
 
@@ -187,7 +190,9 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
         lost=frozenset(),
         last_trained_size=roster.last_trained_size or len(before),
     )
-    return replace(group, spec=replace(group.spec, nodes=lineup), unfetched=()).say(now, EventReason.NODES_CHANGED, text)
+    checkpointing = replace(group.checkpointing, last_problem=None, last_tries=0)  # of a copy holder that could not save
+    group = replace(group, spec=replace(group.spec, nodes=lineup), unfetched=(), checkpointing=checkpointing)
+    return group.say(now, EventReason.NODES_CHANGED, text)
 
 
 def _faults(group: Group, places: list[NodePlace]) -> list[str]:

@@ -128,7 +128,9 @@ def _has_separate(by_step: Mapping[int, Digests]) -> bool:
 def is_uncompared(group: Group, seen: Observation, step: int) -> bool:
     """Return whether a checkpoint stores replicas once, although not all ranks have digested them."""
     by_step = _collect_digests(group, seen)
-    has_replicas = any(agent.status.replicas or agent.status.replica_samples for agent in holders(group, seen) if agent.status)
+    statuses = [agent.status for agent in holders(group, seen) if agent.status]
+    is_unknown = group.roster.needs_copy and group.spec.world_size > 1 and not any(status.sketches for status in statuses)
+    has_replicas = is_unknown or any(status.replicas or status.replica_samples for status in statuses)  # a holder has only the samples
     return has_replicas and group.stage is not Stage.TRAINING and not (_has_separate(by_step) or _is_complete(group, by_step.get(step, {})))
 
 

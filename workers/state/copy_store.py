@@ -75,7 +75,7 @@ class _Sender:
 class CopyStore:
     """``shortage``: why it has given way. Its threads call ``make_folder`` before they write, and ``changed`` after urgent news.
 
-    ``step_bytes``: the most that one step may take. The job writes the headers of an offer, and no cgroup of its own limits a holder."""
+    ``step_bytes``: the most that one step may take. The job writes the headers of an offer, and often no cgroup limits a holder."""
 
     def __init__(self, shm: Path, make_folder: Callable[[], None], changed: Callable[[], object], step_bytes: float = math.inf) -> None:
         self._shm, self._files, self._make_folder, self._changed = shm, NodeFiles(shm), make_folder, changed

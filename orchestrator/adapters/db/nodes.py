@@ -41,8 +41,12 @@ _RECORD, _USAGE = TypeAdapter(NodeRecord), TypeAdapter(Usage)
 _VERSIONS = select(NODES.c.name, NODES.c.version, NODES.c.seen_since)
 # These two return one text. SQLite gives up the interpreter lock for each row, so many rows are slow while the reconciler computes.
 _ALL_VERSIONS = select(func.aggregate_strings(NODES.c.name + " " + NODES.c.version.cast(Text) + " " + NODES.c.seen_since.cast(Text), ","))
-_PLACES = select(func.aggregate_strings('["' + ATTEMPTS.c.job_id + '",' + ATTEMPTS.c.nodes + "]", ",")).where(
-    ATTEMPTS.c.state.in_([state.value for state in AttemptState if state is not AttemptState.ENDED])
+_IS_OPEN = ATTEMPTS.c.state.in_([state.value for state in AttemptState if state is not AttemptState.ENDED])
+_PLACES = select(func.aggregate_strings('["' + ATTEMPTS.c.job_id + '",' + ATTEMPTS.c.nodes + "]", ",")).where(_IS_OPEN)
+_LAST_STATES = (
+    select(JOBS.c.id, ATTEMPTS.c.number, JOBS.c.turn)
+    .join(ATTEMPTS, ATTEMPTS.c.job_id == JOBS.c.id)
+    .where(_IS_OPEN, JOBS.c.turn.like('%"last_state_on":"%'))
 )
 _ALARMS = select(META).where(META.c.key.in_(list(vars(Alarms()))))
 _BLAMING = (
@@ -92,10 +96,15 @@ class SqlNodes:
     def jobs(self) -> dict[str, list[str]]:
         with reading(self._engine) as connection:
             pairs = connection.execute(_PLACES).scalar() or ""
+            last_states = connection.execute(_LAST_STATES).all()
         jobs: dict[str, list[str]] = {}
         for job_id, places in sorted(json.loads(f"[{pairs}]"), key=lambda pair: pair[0]):
             for place in places:
                 jobs.setdefault(place["node_id"], []).append(job_id)
+        for job_id, attempt, turn in last_states:  # such a node must not count as drained
+            copy = json.loads(turn)["copy"]
+            if copy["attempt"] == attempt:
+                jobs.setdefault(copy["last_state_on"], []).append(job_id)
         return jobs
 
     def history(self, name: str | None, limit: int) -> list[NodeEvent]:

@@ -139,6 +139,16 @@ def test_the_own_replacement_evicts_other_copies_and_its_own_only_after_the_rest
     assert "node a now runs the job itself" in step.events[-1].message
 
 
+def test_a_drained_holder_is_remembered_while_it_has_the_last_state() -> None:
+    cluster = Cluster(node("a", free_cpus=0))
+    cluster.run()
+    cluster.change("a", wish=Wish.DRAINING)
+    for _ in range(2):
+        site = cluster.run(**LOST).job.copy_site
+        assert (site.holder, site.last_state_on) == (None, "a")
+    assert cluster.run(needs_copy=False).job.copy_site.last_state_on is None
+
+
 def test_a_last_state_gives_way_after_smaller_copies() -> None:
     cluster = Cluster(node("a", free_cpus=0), jobs=2)
     cluster.run(copy_bytes=2 * GIB)

@@ -10,6 +10,7 @@ import pytest
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
+from orchestrator.core.claims import CopySite, Turn
 from orchestrator.core.model import Event, Job
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import BadCursor
@@ -60,6 +61,14 @@ def test_nodes_list_the_jobs_that_hold_them(store: SqlStore) -> None:
     for job, state in zip(jobs, (AttemptState.ACTIVE, AttemptState.PLANNED, AttemptState.ENDED), strict=True):
         store.save_step(JobStep(job, make.attempt(state, job_id=job.id)), FENCE)
     assert store.nodes.jobs() == {"n1": sorted(job.id for job in jobs[:2])}
+
+
+def test_a_node_lists_the_job_whose_last_state_it_has(store: SqlStore) -> None:
+    jobs = [_add(store, number) for number in range(2)]
+    for job, attempt in zip(jobs, (1, 0), strict=True):  # the second copy has ended with its attempt
+        turn = Turn(copy=CopySite(attempt, 1.0, last_state_on="holder"))
+        store.save_step(JobStep(replace(job, turn=turn), make.attempt(AttemptState.ACTIVE, job_id=job.id)), FENCE)
+    assert store.nodes.jobs()["holder"] == [jobs[0].id]
 
 
 def test_a_search_ignores_case_and_has_no_wildcards(store: SqlStore) -> None:

@@ -14,9 +14,10 @@ from workers.policy.actions import Release, SendCopies
 from workers.policy.causes import Cause
 from workers.policy.copy_holding import correct_safe_steps
 from workers.policy.group import AgentSeen, Decision, Group, Shutdown, Spare, Stage
-from workers.policy.lineup import node_report
+from workers.policy.lineup import keep_roster, node_report
 from workers.policy.lost_nodes import losses
 from workers.policy.replica_state import Difference, Remedy
+from workers.policy.replicas import is_uncompared
 from workers.policy.restart import decide_group
 from workers.policy.rollback import abandon
 
@@ -97,6 +98,37 @@ def test_discarded_steps_go_with_their_holder_even_if_it_is_silent(given: Group)
 def test_a_restart_waits_only_for_a_newer_copy_that_answers(own_step: int, missing_since: float | None, reason: str, stays: bool) -> None:
     decision = decide(STOPPED, AgentSeen(0, status(0, holdings=(held(0, own_step),))), replace(holder(), missing_since=missing_since))
     assert (decision.reason, PLACE in decision.group.members) == (reason, stays)
+
+
+def test_a_restart_waits_for_a_silent_holder_before_it_goes_back_to_storage() -> None:
+    given = replace(STOPPED, best_step=40, checkpoints=(committed(10),))
+    decision = decide(given, AgentSeen(0, status(0)), replace(holder(), missing_since=NOW - 1))
+    assert (decision.reason, decision.group.roster.needs_copy) == ("Regrouping", True)
+
+
+@pytest.mark.parametrize(("has_spare", "is_kept"), [(False, True), (True, False)])
+def test_a_job_without_a_node_waits_for_the_silent_holder_of_its_last_state(has_spare: bool, is_kept: bool) -> None:
+    given = replace(STOPPED, stage=Stage.REPLACING)
+    given = given.with_roster(leaving=(PLACE,), spares=(Spare(NodePlace(2, "n2"), NOW),) * has_spare)
+    assert (PLACE in keep_roster(given, look(LOST, others=(replace(holder(), missing_since=NOW - 50),)), NOW).members) is is_kept
+
+
+def test_a_copy_that_cannot_be_saved_waits_for_the_node_that_is_coming() -> None:
+    given = replace(STOPPED, stage=Stage.SAVING, checkpointing=replace(STOPPED.checkpointing, last_problem="its agent died"))
+    given = given.with_roster(leaving=(PLACE,), spares=(Spare(NodePlace(2, "n2"), NOW),))
+    after = decide(given, LOST, holder(problem="full")).group
+    assert (after.stage, after.outcome, after.roster.needs_copy) == (Stage.REPLACING, None, True)
+
+
+@pytest.mark.parametrize(("calm_s", "shunned_s"), [(4000, 3600), (8000, 30)])
+def test_old_failures_of_holders_are_forgotten(calm_s: float, shunned_s: float) -> None:
+    after = decide(COPIED.with_copy(failures=9, failed_at=NOW - calm_s), other=holder(problem="full")).group
+    assert after.roster.copy.failed == {"n1": NOW + shunned_s}
+
+
+def test_ranks_from_a_copy_without_samples_count_as_uncompared() -> None:
+    given = replace(STOPPED, spec=spec(1, processes_per_node=2)).with_roster(leaving=(PLACE,))
+    assert is_uncompared(given, look(LOST, others=(holder(),)), 39)
 
 
 @pytest.mark.parametrize(

@@ -176,6 +176,21 @@ def test_the_last_copy_becomes_a_checkpoint(tmp_path: Path, monkeypatch: pytest.
     asyncio.run(scenario())
 
 
+def test_a_copy_that_the_replacement_cannot_fetch_is_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fill_memory(*_: object) -> None:
+        raise OSError("No space left on device")
+
+    async def scenario() -> None:
+        async with copied(tmp_path, monkeypatch) as job:
+            await job.lose_node()
+            monkeypatch.setattr("workers.state.fetcher.Fetcher._make_room", fill_memory)
+            await job.grant(nodes=(NodePlace(job.nodes.next_index, "other"),))
+            outcome = await job.group.until(lambda: job.report.outcome, WAIT_S)
+            assert (outcome, job.report.unsaved, job.report.checkpoints[0].step) == (Outcome.LOST, None, 1)
+
+    asyncio.run(scenario())
+
+
 @pytest.mark.exhaustive
 def test_the_last_copy_waits_for_storage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
