@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -105,9 +106,14 @@ def measure_small(rounds: int) -> Samples:
     return samples
 
 
-def measure_undisturbed(rounds: int) -> Samples:
-    pairs = overhead.measure_pairs(OVERHEAD_STEP_MS, rounds, WATCH_S)
-    return {"bare": [bare.step * 1000 for bare, _ in pairs], "keepstep": [ours.step * 1000 for _, ours in pairs]}
+def measure_undisturbed(ranks: int, rounds: int) -> Samples:
+    pairs = overhead.measure_pairs(OVERHEAD_STEP_MS, rounds, WATCH_S, ranks)
+    return {
+        "bare": [bare.step * 1000 for bare, _ in pairs],
+        "keepstep": [ours.step * 1000 for _, ours in pairs],
+        "in_run_step": [statistics.fmean(ours.inside) * 1000 for _, ours in pairs],
+        "other_processes": [ours.beside * 100 for _, ours in pairs],
+    }
 
 
 def measure_idle(rounds: int) -> Samples:
@@ -128,9 +134,10 @@ PARTS: dict[str, Callable[[int], Samples]] = {
     "sharded": measure_sharded,
     **{name: partial(measure_one_node, name) for name in one_node.JOBS},
     "small": measure_small,
-    "undisturbed": measure_undisturbed,
+    "two_ranks": partial(measure_undisturbed, 2),
     "idle": measure_idle,
     "queue": measure_queue,
+    "one_rank": partial(measure_undisturbed, 1),
 }
 
 

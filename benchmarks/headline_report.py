@@ -44,7 +44,8 @@ def _list_comparisons() -> Iterator[Comparison]:
     stall = "1 GB sharded: stall per snapshot"
     yield Comparison(stall, "sharded", "keepstep_stall", "torchrun_stall", "`async_save`", "ms")
     yield Comparison(stall, "sharded", "keepstep_stall", "plain_copy", "a plain copy", "ms", 0.1, is_speedup=False)
-    yield Comparison("undisturbed steps", "undisturbed", "keepstep", "bare", "a bare run", "ms", 1.015, is_speedup=False)
+    for part, name in (("two_ranks", "two ranks"), ("one_rank", "one rank")):
+        yield Comparison(f"undisturbed steps, {name}", part, "keepstep", "bare", "a bare run", "ms", 1.015, is_speedup=False)
     yield Comparison("three idle nodes", "idle", "keepstep", "ray", "bare Ray", "% of a core", 1.5, is_speedup=False)
     queue = "1,000 nodes and 10,000 waiting jobs"
     yield Comparison(f"{queue}: all rules of a pass", "queue", "all_rules", "scheduler", "its scheduling", goal=1.3, is_speedup=False)
