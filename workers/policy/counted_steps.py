@@ -26,7 +26,8 @@ def remember_counted(group: Group, ranks: Sequence[RankReport]) -> Group:
 
 def follow_reporting(group: Group, ranks: Sequence[RankReport]) -> Group:
     """Decide whether the script reports its steps. A trainer may call keepstep.start() and then step down, at every start."""
-    has_reported = any(r.reports_steps and (r.step or r.restored is not None) for r in ranks)
+    # A short stage may begin and end between two reports. Its steps are still there after the rank has stepped down.
+    has_reported = any((r.step and not r.counted) or (r.reports_steps and r.restored is not None) for r in ranks)
     if not group.reports_steps:
         begins = has_reported or (any(r.reports_steps for r in ranks) and not group.protection.has_stepped_down)
         return _begin_reporting(group) if begins else group

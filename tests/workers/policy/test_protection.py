@@ -194,6 +194,23 @@ def test_a_trainer_that_steps_down_after_each_start_keeps_its_count() -> None:
     assert decide(trains, [rank(n, restored=0) for n in range(2)]).reports_steps
 
 
+@pytest.mark.parametrize(
+    "earlier",
+    [
+        pytest.param({}, id="only its launch was seen"),
+        pytest.param({"reports_steps": True}, id="its start"),
+        pytest.param({"reports_steps": True, "restored": 0}, id="its restore"),
+        pytest.param({"reports_steps": True, "restored": 0, "step": 1}, id="a step"),
+    ],
+)
+def test_a_stage_with_snapshots_may_end_between_two_reports(earlier: dict[str, Any]) -> None:
+    later = {"restored": 0, "step": 3, "protection": LATER_LOOP}
+    job = decide(decide(new_job(), both(**earlier)), both(**later))
+    assert job.may_hold_state
+    (incident,) = decide(job, [silent(0, **later), silent(1, signal=9, ended_at=NOW, **later)]).incidents
+    assert incident.last_step == 3
+
+
 def test_a_later_stage_without_snapshots_has_no_deadline_for_steps() -> None:
     ranks = [rank(n, restored=30, reports_steps=False, protection=FALLBACK) for n in range(2)]
     after = decide(group(Stage.TRAINING), ranks)

@@ -243,7 +243,7 @@ FAILS = decide_group(TRAINS, ranks_seen(rank(0), RAISED), NOW).group
         pytest.param(replace(FAILS, since=LATE), look(status(0), STUCK), Stage.CLOSING, STOP, "processes", id="a rank cannot be killed"),
         pytest.param(
             replace(TRAINS, reports_steps=False),
-            ranks_seen(silent(0), ended(1, 1, reports_steps=False)),
+            ranks_seen(silent(0), ended(1, 1, reports_steps=False, step=None)),
             Stage.CLOSING,
             STOP,
             None,
