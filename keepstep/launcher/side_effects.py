@@ -95,6 +95,12 @@ def recording_reads() -> Iterator[dict[str, set[str]]]:
             read[_WHOLE_ARGV] = set()
 
 
+def find_classes() -> dict[int, type]:
+    """Return all classes, by the id of the dict that has their attributes."""
+    classes = (one for one in gc.get_objects() if issubclass(type(one), type))
+    return {id(attributes): one for one in classes for attributes in gc.get_referents(vars(one))}
+
+
 def find_path_holders(cwd: str, tmp: str) -> Iterator[tuple[object, list[Any]]]:
     """Yield each object that refers to paths below these folders, with those paths. They may be part of a text, such as a URL."""
     objects, seen = gc.get_objects(), set()

@@ -14,7 +14,7 @@ from itertools import islice
 from pathlib import Path, PosixPath
 from typing import Any
 
-from keepstep.launcher.side_effects import find_path_holders
+from keepstep.launcher.side_effects import find_classes, find_path_holders
 
 SETTINGS_FILES = (".env*", "*rc")  # imports look for such files in the current folder, for example matplotlibrc
 PACKAGE_FILES = ("*-info", "*.pth", "*customize", "*customize.py")  # in a folder of the module path
@@ -34,7 +34,7 @@ class RememberedPaths:
         gc.unfreeze()
         gc.collect()
         holders = list(find_path_holders(cwd, tmp))
-        classes = _find_classes()
+        classes = find_classes()
         self.places: list[tuple[Any, Any, str | Path]] = []
         self.is_movable = True
         harmless = set(map(id, (cwd, *sys.path)))  # our own argument, and the keys of the import system's caches
@@ -65,12 +65,6 @@ class RememberedPaths:
     def translate(self, text: str) -> str:
         """Return ``text`` with the folders of the last ``move``."""
         return re.sub(rf"({re.escape(self.tmp)}|{re.escape(self.cwd)})(?![\w.-])", lambda match: self._targets[match[0]], text)
-
-
-def _find_classes() -> dict[int, type]:
-    """Return all classes, by the id of the dict that has their attributes."""
-    classes = (one for one in gc.get_objects() if issubclass(type(one), type))
-    return {id(attributes): one for one in classes for attributes in gc.get_referents(vars(one))}
 
 
 def is_below(path: str, folder: str) -> bool:

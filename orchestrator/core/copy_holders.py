@@ -103,7 +103,7 @@ def _find_copy(job: Job, attempt: Attempt, world: World) -> _Copy | None:
         return None
     copy = _Copy(job, attempt, report, site or CopySite(attempt.number, 0.0))
     if report is not None and report.needs_copy != (copy.site.last_state_on is not None):
-        holder = copy.site.holder or report.copy_holder
+        holder = copy.site.holder
         copy.site = replace(copy.site, last_state_on=holder.node_id if holder and report.needs_copy else None)
     if report is None or not copy.trains:
         return copy if site else None

@@ -155,19 +155,20 @@ def _is_needed(group: Group, seen: Observation, agent: AgentSeen, now: float) ->
         return True
     if group.stage not in _CHOOSES_STATE:
         return False
+    stored = group.checkpoint_step or 0
     if not _responds(agent):
-        return all_stopped(seen) and _find_own_step(group, seen) == (group.checkpoint_step or 0) < (group.best_step or 0)
+        return all_stopped(seen) and stored < (group.best_step or 0) and _find_own_step(group, seen) < max(stored, 1)
     if gone_agents(seen, now):
         return group.stage in _SAVES or group.roster.untried
     if group.roster.untried or not all_stopped(seen):
         return group.roster.untried
-    return _copy_of(agent).step > _find_own_step(group, seen)
+    return _copy_of(agent).step > max(_find_own_step(group, seen), stored)
 
 
 def _find_own_step(group: Group, seen: Observation) -> int:
-    """Return the newest step that the job can restore without its holder."""
+    """Return the newest step in the memory of the job's own nodes; 0 if there is none."""
     newest = without_storage(group, seen)
-    return max(newest.step if newest else 0, group.checkpoint_step or 0)
+    return newest.step if newest else 0
 
 
 def _is_barred(group: Group, step: int) -> bool:

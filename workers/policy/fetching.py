@@ -12,10 +12,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.protocol.report import Source
-from keepstep.reasons import EventReason, Reason
+from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RestoreOrder
 from workers.policy.actions import AllowRestore, FetchState, StopRanks
-from workers.policy.ending import lose_group
 from workers.policy.failing import LAUNCH_S, abandon_repeat, fail, launch_timeout
 from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn
 from workers.policy.incidents import amend
@@ -36,8 +35,8 @@ def await_state(group: Group, seen: Observation, now: float) -> Turn | None:
     if restore.newest_step is not None:
         return abandon_repeat(group, now, problem)
     if group.is_only_on_holder:  # the new node may be at fault, and the holder can still write a checkpoint
-        text = f"the replacement could not get the copy of step {restore.step}, so the job continues by way of storage: {problem}"
-        return lose_group(group.say(now, EventReason.STATE_UNUSABLE, text), now, Reason.NODE_LOST, text)
+        text = f"the replacement could not get the copy of step {restore.step}, so its holder writes it to storage: {problem}"
+        return group.say(now, EventReason.STATE_UNUSABLE, text).go(Stage.SAVING, now)
     text = f"step {restore.step} cannot be restored from the nodes' memory, so the ranks restart from the next best state: {problem}"
     group = replace(group.say(now, EventReason.STATE_UNUSABLE, text).go(Stage.STOPPING, now), unfetched=(*group.unfetched, restore.step))
     return Decision(group, (StopRanks(group.generation),), "StateUnusable", now + REPEAT_S)

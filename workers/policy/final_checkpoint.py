@@ -85,9 +85,9 @@ def _is_overdue(group: Group, seen: Observation, now: float) -> bool:
 
 def _absent(group: Group, seen: Observation, now: float) -> dict[int, str]:
     """Return the nodes for which we no longer wait, with the reason."""
-    has_waited = group.reason in AFTER_WAITING
-    if has_waited and group.is_only_on_holder:
+    if group.is_only_on_holder:
         return dict.fromkeys(group.spec.lineup, GONE)
+    has_waited = group.reason in AFTER_WAITING
     is_late = has_waited or now - group.since > AGENT_RETURN_S
     stuck = {a.index: STUCK for a in seen.agents if is_late and a.status and (a.status.stuck or (has_waited and not a.status.stopped))}
     return stuck | {a.index: GONE for a in gone_agents(seen, now) if is_late or a.node_lost}

@@ -327,7 +327,9 @@ class Group:
     @property
     def is_only_on_holder(self) -> bool:
         """Whether a replacement has joined, but only the copy holder has the job's state so far."""
-        return self.roster.untried and self.roster.needs_copy and len(self.roster.leaving) == 1
+        roster = self.roster
+        is_replaced = roster.last_trained_size == len(self.spec.nodes) == 1  # a job that grows still has its node
+        return is_replaced and roster.needs_copy and len(roster.leaving) == 1 and not roster.vacates
 
     def with_roster(self, **changes: Any) -> Group:
         return replace(self, roster=replace(self.roster, **changes))

@@ -63,7 +63,8 @@ def _retire_gone(group: Group, agents: Mapping[int, AgentSeen], now: float) -> G
     """Give up on leaving nodes that can no longer hand over their state."""
     roster = group.roster
     gone = tuple(place for place in roster.leaving if _why_gone(agents[place.index], now))
-    if group.has_only_copy and group.stage is Stage.REPLACING and not roster.spares:  # the job has to wait anyway
+    awaits_node = group.stage in (Stage.REPLACING, Stage.SAVING) and group.end is None and group.outcome is None and not roster.spares
+    if group.has_only_copy and awaits_node:  # so waiting for a silent holder costs nothing
         gone = tuple(place for place in gone if agents[place.index].node_lost)
     return group.with_roster(leaving=tuple(place for place in roster.leaving if place not in gone), retired=roster.retired + gone)
 

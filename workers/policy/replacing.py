@@ -38,6 +38,7 @@ from workers.policy.verdict import Verdict
 PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
 MONITOR_S = 30.0  # for a node's monitor to find the fault that ranks have hit
 CUT_OFF_S = 60.0  # for nodes with irreplaceable state to respond again; Ray usually gives up on them sooner
+REFETCH_S = 30.0  # between tries, while a replacement cannot fetch a copy and its holder cannot save it
 FEW_STEPS = 2  # no job waits for these
 BY_THE_CODE = (FailureClass.USER, FailureClass.INTERNAL)
 BY_THE_SCRIPT = (*BY_THE_CODE, FailureClass.OUT_OF_MEMORY)
@@ -77,6 +78,16 @@ def save_copy(group: Group, seen: Observation, now: float) -> Turn:
     when = "before the copy of its state had to give way" if group.roster.copy.must_go else limit
     text = f"the job has lost node {group.spec.nodes[0].label}, and no replacement was ready {when}, so it waits for a node"
     return replace(lose_group(group, now, Reason.NODE_LOST, text).group, since=group.since)
+
+
+def save_unfetched_copy(group: Group, seen: Observation, now: float) -> Turn:
+    """End the attempt once the holder has saved what the replacement could not fetch. Without storage, fetch it again."""
+    if group.storage_wait is not None and not busy(seen):
+        group = replace(group.go(Stage.STOPPING, now), storage_wait=None, not_before=now + REFETCH_S)
+        return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
+    if isinstance(last := save_last(group, seen, now), tuple):
+        return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
+    return lose_group(group, now, Reason.NODE_LOST, "the replacement could not get the job's copy, so a new attempt starts from storage")
 
 
 def _has_node_before_storage(group: Group, now: float) -> bool:

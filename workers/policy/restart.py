@@ -58,7 +58,7 @@ from workers.policy.outputs import await_outputs
 from workers.policy.own_checkpoints import blame_checkpoint
 from workers.policy.protection import judge_protection, remember_protection
 from workers.policy.repeating import find_wrong_ending, release_held, warn_if_interrupted
-from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes, save_copy
+from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes, save_copy, save_unfetched_copy
 from workers.policy.replicas import compare_replicas, repair_replicas, separate_replicas
 from workers.policy.restoring import locate, stage
 from workers.policy.rollback import finish_rollback
@@ -335,7 +335,11 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
 def _save(group: Group, seen: Observation, now: float) -> Turn:
     if group.end is not None or group.outcome is not None:
         return saving(group, seen, now)
-    return (save_copy if group.has_only_copy and not at_rung(group) else save_and_vacate)(group, seen, now)
+    if group.has_only_copy and not at_rung(group):
+        return save_copy(group, seen, now)
+    if group.is_only_on_holder and not at_rung(group):
+        return save_unfetched_copy(group, seen, now)
+    return save_and_vacate(group, seen, now)
 
 
 _BETWEEN_GENERATIONS = frozenset({Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.STOPPING, Stage.REPLACING})

@@ -14,7 +14,7 @@ from workers.policy.actions import Release, SendCopies
 from workers.policy.causes import Cause
 from workers.policy.copy_holding import correct_safe_steps
 from workers.policy.group import AgentSeen, Decision, Group, Shutdown, Spare, Stage
-from workers.policy.lineup import keep_roster, node_report
+from workers.policy.lineup import node_report
 from workers.policy.lost_nodes import losses
 from workers.policy.replica_state import Difference, Remedy
 from workers.policy.replicas import is_uncompared
@@ -100,17 +100,24 @@ def test_a_restart_waits_only_for_a_newer_copy_that_answers(own_step: int, missi
     assert (decision.reason, PLACE in decision.group.members) == (reason, stays)
 
 
-def test_a_restart_waits_for_a_silent_holder_before_it_goes_back_to_storage() -> None:
+@pytest.mark.parametrize(("own_steps", "reason"), [((), "Regrouping"), ((9,), "Regrouping"), ((10,), "Launching")])
+def test_a_restart_waits_for_a_silent_holder_before_it_goes_back_to_storage(own_steps: tuple[int, ...], reason: str) -> None:
     given = replace(STOPPED, best_step=40, checkpoints=(committed(10),))
-    decision = decide(given, AgentSeen(0, status(0)), replace(holder(), missing_since=NOW - 1))
-    assert (decision.reason, decision.group.roster.needs_copy) == ("Regrouping", True)
+    node = AgentSeen(0, status(0, holdings=tuple(held(0, step) for step in own_steps)))
+    assert decide(given, node, replace(holder(), missing_since=NOW - 1)).reason == reason
 
 
-@pytest.mark.parametrize(("has_spare", "is_kept"), [(False, True), (True, False)])
-def test_a_job_without_a_node_waits_for_the_silent_holder_of_its_last_state(has_spare: bool, is_kept: bool) -> None:
-    given = replace(STOPPED, stage=Stage.REPLACING)
-    given = given.with_roster(leaving=(PLACE,), spares=(Spare(NodePlace(2, "n2"), NOW),) * has_spare)
-    assert (PLACE in keep_roster(given, look(LOST, others=(replace(holder(), missing_since=NOW - 50),)), NOW).members) is is_kept
+def test_a_job_without_a_node_waits_long_for_the_silent_holder_of_its_last_state() -> None:
+    given, kept_s = STOPPED, 0
+    while PLACE in given.members and kept_s < 2000:
+        given = decide_group(given, look(LOST, others=(replace(holder(), missing_since=NOW),)), NOW + kept_s).group
+        kept_s += 5
+    assert 900 < kept_s < 1000
+
+
+def test_a_job_that_grows_does_not_depend_on_its_holder() -> None:
+    replaced = STOPPED.with_roster(leaving=(PLACE,), last_trained_size=1)
+    assert (replaced.is_only_on_holder, replace(replaced, spec=spec(2)).is_only_on_holder) == (True, False)
 
 
 def test_a_copy_that_cannot_be_saved_waits_for_the_node_that_is_coming() -> None:

@@ -176,10 +176,11 @@ def test_the_last_copy_becomes_a_checkpoint(tmp_path: Path, monkeypatch: pytest.
     asyncio.run(scenario())
 
 
-def test_a_copy_that_the_replacement_cannot_fetch_is_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fill_memory(*_: object) -> None:
-        raise OSError("No space left on device")
+def fill_memory(*_: object) -> None:
+    raise OSError("No space left on device")
 
+
+def test_a_copy_that_the_replacement_cannot_fetch_is_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with copied(tmp_path, monkeypatch) as job:
             await job.lose_node()
@@ -187,6 +188,24 @@ def test_a_copy_that_the_replacement_cannot_fetch_is_saved(tmp_path: Path, monke
             await job.grant(nodes=(NodePlace(job.nodes.next_index, "other"),))
             outcome = await job.group.until(lambda: job.report.outcome, WAIT_S)
             assert (outcome, job.report.unsaved, job.report.checkpoints[0].step) == (Outcome.LOST, None, 1)
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.exhaustive
+def test_a_copy_that_can_be_neither_fetched_nor_saved_is_fetched_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        async with copied(tmp_path, monkeypatch) as job:
+            holder: Any = job.group.holders[1].agent
+            holder.spec = replace(holder.spec, storage_url=str(tmp_path / "unmounted"))
+            monkeypatch.setattr("workers.policy.replacing.REFETCH_S", 0.5)
+            await job.lose_node()
+            with monkeypatch.context() as broken:
+                broken.setattr("workers.state.fetcher.Fetcher._make_room", fill_memory)
+                await job.grant(nodes=(NodePlace(job.nodes.next_index, "other"),))
+                await job.group.until(lambda: job.report.generation >= 2, WAIT_S)
+            await job.train(is_copied=False)
+            assert (job.report.restored_from, job.report.resumed_step, job.report.outcome) == (Source.PEER, 1, None)
 
     asyncio.run(scenario())
 
