@@ -13,6 +13,7 @@ import time
 from keepstep.reasons import EventReason
 from workers.agent.ranks import Ranks
 from workers.checkpoint.storage import LocalFolder
+from workers.evidence.out_of_memory import is_exiting
 from workers.files import kernels
 from workers.files.tree import Changed, locate, stamp
 from workers.system.background import in_thread
@@ -89,6 +90,8 @@ class CompiledKernels:
         if resting.items() - self._whole.items():
             writing = inodes_being_written(group_processes(ranks.spec.job_id))
             if not self._all_run() or ranks.generation != generation:  # a killed writer has closed its file too
+                return
+            if any(map(is_exiting, ranks.pids().values())):  # its launcher has not reported that yet
                 return
             self._whole |= {path: now for path, now in resting.items() if found[path].st_ino not in writing}
         wanted = {path: now for path, now in self._seen.items() if kernels.travels(path)}

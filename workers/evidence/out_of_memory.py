@@ -34,7 +34,7 @@ def watch_memory(pid: int, earlier: MemoryWatch | None) -> MemoryWatch | None:
     if earlier is not None and earlier.membership == membership:
         return earlier
     folder = memory_folder(pid)
-    if _is_exiting(pid):
+    if is_exiting(pid):
         return earlier
     if earlier is not None and earlier.folder == folder:
         return replace(earlier, membership=membership)
@@ -48,7 +48,7 @@ def _read_membership(pid: int) -> bytes:
     return b""
 
 
-def _is_exiting(pid: int) -> bool:
+def is_exiting(pid: int) -> bool:
     """Return whether the process is gone or exiting. The kernel then shows it in the root cgroup instead of its own."""
     try:
         flags = int(Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[6])
