@@ -260,15 +260,17 @@ class Job:
         return [int(line) for line in (self.home / "work" / f"steps-{rank}").read_text().splitlines()]
 
     def processes(self) -> list[int]:
-        """Living processes that carry the job's id in their environment."""
+        """Living processes that carry the job's id in their environment, except a warm launcher that has imported for it."""
         found = []
         for folder in Path("/proc").iterdir():
             if folder.name.isdigit():
                 try:
-                    if self.id.encode() in (folder / "environ").read_bytes():
-                        found.append(int(folder.name))
+                    environment, command = (folder / "environ").read_bytes(), (folder / "cmdline").read_bytes()
                 except OSError:
                     continue
+                is_warm_launcher = b"start.py\0warm\0" in command and b"KEEPSTEP_GROUP=" not in environment  # its forks have that mark
+                if self.id.encode() in environment and not is_warm_launcher:
+                    found.append(int(folder.name))
         return found
 
     def assert_nothing_left(self) -> None:
