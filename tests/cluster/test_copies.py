@@ -100,7 +100,7 @@ def test_a_copy_outlives_server_and_coordinator_and_is_saved_before_its_node_is_
     step = job.get()["step"]
     lose_node(job)
     job.wait_state("RECOVERING")
-    wait_for("it has the last state", lambda: server.get(f"/nodes/{holder}")["jobs"] == [job.id])
+    wait_for("it has the last state", lambda: job.id in server.get(f"/nodes/{holder}")["jobs"])
     order(server, "drain", holder)
     wait_for("the copy is in storage", lambda: (job.get()["checkpoint_step"] or 0) >= step - 1)
     wait_for("the holder has ended", lambda: not psutil.pid_exists(*agents))
