@@ -55,7 +55,7 @@ reference: $(VENV)/.all  ## renew the generated parts of docs/reference
 NAME := headline
 # Two benchmarks need DeepSpeed and TRL.
 BENCH_STAMP := $(if $(filter headline frameworks,$(NAME)),$(VENV)-newest/.stacks,$(VENV)/.bench)
-bench: $(BENCH_STAMP) $(VENV)/.bench  ## measure the table of docs/benchmarks.md and draw its chart, in about an hour; NAME=recovery picks another program
+bench: $(BENCH_STAMP) $(VENV)/.bench  ## measure the table of docs/benchmarks.md and draw its chart; NAME=recovery picks another program
 	$(<D)/bin/python benchmarks/$(NAME).py $(ARGS)
 
 OSV ?= https://api.osv.dev/v1/query

@@ -1,8 +1,10 @@
 """Measure the headline table of docs/benchmarks.md, with all peers in one run, and draw its chart.
 
-``python benchmarks/headline.py [--only trl idle] [--rounds 5] [--output build/benchmarks]``. It takes about an hour on two cores, and
-needs 16 GB of memory, DeepSpeed and TRL. It writes ``samples.json``, ``table.md`` and ``chart.svg``. With ``--only``, the other parts keep
-their samples from the last run. The exit code is 1 if a part fails, or if a job's weights differ from those of an undisturbed run.
+``python benchmarks/headline.py [--only trl idle] [--rounds 5] [--output build/benchmarks]``. Allow an hour or more on two cores. It
+needs DeepSpeed and TRL, and has run with 24 GiB. It writes ``samples.json``, ``table.md`` and ``chart.svg``.
+
+With ``--only``, the other parts keep their samples from the last run.
+The exit code is 1 if a part fails, or if a job's weights differ from those of an undisturbed run.
 """
 
 from __future__ import annotations

@@ -116,7 +116,7 @@ def _run(home: Path, imports: WarmImports, lock: int, in_use: int) -> None:
     sys.stdout.flush()
     gc.freeze()
     agent, outdated = _serve(home, imports)
-    os.close(lock)  # this process is no warm launcher any more
+    os.close(lock)  # this process now serves one job
     with _refusing(agent):
         request = decode(agent.recv(4 * MESSAGE_BYTES), StartLauncher)
         request = replace(request, env=add_container_variables(request.env))

@@ -76,7 +76,7 @@ class CopySite:
     is_acknowledged: bool = False  # until then, the job's reports are about the holder before
     obstacle: CopyObstacle | None = None
     shares_machine: bool = False  # with the node that trains, as the local nodes of `keepstep up` do
-    last_state_on: str | None = None  # the id of a node that still has the job's last good state, even if it is no longer the holder
+    last_state_on: str | None = None  # id of the node with the job's last good state; it stays set after that holder is withdrawn
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,7 @@ WORKLOADS_PER_NODE = 2  # their warm launchers fit a node's budget
 MOST_RUNNING = 16  # in the cluster; each takes a thread of the driver
 MOST_PER_PROJECT = 4  # so that one whose builds hang holds up no other
 RETRY_S = 60.0  # doubles with each setback in a row
-PAUSE_FACTOR = 10  # a failure pauses at least so many times its duration, because nobody pays for it
+PAUSE_FACTOR = 10  # the least pause after a failure, in times its duration, because warm-ups are not billed
 REFRESH_S = 1800.0  # before a node ends a warm launcher as unused
 
 

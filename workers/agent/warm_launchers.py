@@ -282,7 +282,7 @@ class WarmLauncher:
 
 
 class ContainerLauncher(WarmLauncher):
-    """The warm launchers of a job with an image. Each has a container with that job's mounts, so there is no base launcher."""
+    """The warm launchers of a job with an image. Each needs a container with that job's mounts, so none is a base launcher."""
 
     def __init__(self, folder: Path, framework: str, runtime: Runtime, job_id: str) -> None:
         super().__init__(folder, framework, runtime)

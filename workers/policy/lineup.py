@@ -64,7 +64,7 @@ def _retire_gone(group: Group, agents: Mapping[int, AgentSeen], now: float) -> G
     roster = group.roster
     gone = tuple(place for place in roster.leaving if _why_gone(agents[place.index], now))
     awaits_node = group.stage in (Stage.REPLACING, Stage.SAVING) and group.end is None and group.outcome is None and not roster.spares
-    if group.has_only_copy and awaits_node:  # so waiting for a silent holder costs nothing
+    if group.has_only_copy and awaits_node:  # the job has no node to train on, so it can wait for a silent holder
         gone = tuple(place for place in gone if agents[place.index].node_lost)
     return group.with_roster(leaving=tuple(place for place in roster.leaving if place not in gone), retired=roster.retired + gone)
 

@@ -87,7 +87,7 @@ def _has_worker(pid: int) -> bool:
     """Return whether a job's process belongs to a node that still runs. Its mark proves nothing: it may be a leftover, or forged."""
     with suppress(psutil.Error, ValueError, OverflowError):
         agent = psutil.Process(int(read_variable(pid, AGENT_MARK) or ""))
-        named = read_variable(agent.pid, RAYLET_PID)  # after its worker template has died, an agent is no longer below its raylet
+        named = read_variable(agent.pid, RAYLET_PID)  # the raylet is not an ancestor once the worker template has died
         candidates = [psutil.Process(int(named))] if named else agent.parents()
         return any(one.name() == "raylet" and one.uids().real == os.getuid() and is_running(one) for one in candidates)
     return False
