@@ -69,7 +69,7 @@ class _Copy:
     def leave(self, why: str) -> None:
         assert self.site.holder is not None
         self.why_left = f"node {self.site.holder.label} {why}"
-        self.site = CopySite(self.site.attempt, self.site.memory_gb, last_state_on=self.site.last_state_on)
+        self.site = replace(self.site, holder=None, is_acknowledged=False, shares_machine=False, earlier_holder=self.site.holder.node_id)
 
 
 def assign_holders(steps: Mapping[str, JobStep], world: World, placed: Mapping[str, Sequence[str]], now: float) -> dict[str, JobStep]:
@@ -102,9 +102,8 @@ def _find_copy(job: Job, attempt: Attempt, world: World) -> _Copy | None:
     if attempt.state is AttemptState.ENDED or not (site or (report and report.copy_bytes)):
         return None
     copy = _Copy(job, attempt, report, site or CopySite(attempt.number, 0.0))
-    if report is not None and report.needs_copy != (copy.site.last_state_on is not None):
-        holder = copy.site.holder
-        copy.site = replace(copy.site, last_state_on=holder.node_id if holder and report.needs_copy else None)
+    if (last_state_on := _find_last_state(job, copy.site, world)) != copy.site.last_state_on:
+        copy.site = replace(copy.site, last_state_on=last_state_on)
     if report is None or not copy.trains:
         return copy if site else None
     memory_gb = math.ceil(10 * (report.copy_bytes / 2**30 + AGENT_GB)) / 10  # rounded, so that it seldom changes
@@ -114,6 +113,16 @@ def _find_copy(job: Job, attempt: Attempt, world: World) -> _Copy | None:
     elif (memory_gb, is_acknowledged) != (copy.site.memory_gb, copy.site.is_acknowledged):
         copy.site = replace(copy.site, memory_gb=memory_gb, is_acknowledged=is_acknowledged)
     return copy
+
+
+def _find_last_state(job: Job, site: CopySite, world: World) -> str | None:
+    """Return the id of the holder that has the last good state, also while the attempt ends. A job can only name its own holders."""
+    view = world.groups.get((job.id, job.attempt))
+    if view is None or view.report is None or view.report.nodes is None:
+        return site.last_state_on
+    named = view.report.nodes.last_state_on
+    holder = site.holder.node_id if site.holder else None
+    return named if named in (holder, site.earlier_holder, site.last_state_on) else None
 
 
 def _count_unreserved(steps: Mapping[str, JobStep], world: World, placed: Mapping[str, Sequence[str]]) -> dict[str, float]:
@@ -203,7 +212,7 @@ class _Candidates:
         self._unused_gb[choice] -= copy.site.memory_gb
         (holder,) = self._pool.places([self._pool.nodes[choice].id], copy.job.spec.resources.nodes + copy.attempt.nodes_added)
         shares_machine = self._addresses[holder.node_id] == self._addresses.get(copy.lineup[0].node_id)
-        copy.site = CopySite(copy.site.attempt, copy.site.memory_gb, holder, shares_machine=shares_machine)
+        copy.site = replace(copy.site, holder=holder, obstacle=None, shares_machine=shares_machine)
         copy.attempt = replace(copy.attempt, nodes_added=copy.attempt.nodes_added + 1)
 
     def _choose(self, copy: _Copy) -> int | CopyObstacle:

@@ -160,7 +160,11 @@ class NodeReport:
     copy_holder: NodePlace | None = None  # likewise
     copy_bytes: Serial = 0  # of shared memory on a holder, for one step and the next. 0: it wants none, as in its first 20 s of training
     failed_holders: frozenset[str] = frozenset()  # ids of nodes that were short of memory, or did not respond
-    needs_copy: bool = False  # the holder has the last good state. If it is withdrawn now, it stays until that is restored or saved
+    last_state_on: str | None = None  # node id of a holder with the last good state. Even if withdrawn, it stays until that is safe
+
+    @property
+    def needs_copy(self) -> bool:
+        return self.last_state_on is not None
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ longer: each runs once and ends with one result.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from workers.contract.agent_messages import CheckpointFound, Repair, RestoreTestResult
 from workers.contract.messages import CheckpointRecord
@@ -155,3 +155,7 @@ class CheckpointState:
     last_tries: int = 0  # failed writes of the final checkpoint
     full_at: tuple[float, ...] = ()  # the last two times at which storage was full
     base_generation: int = -1  # the newest one that has tried to write a base checkpoint
+
+    def without_last_tries(self) -> CheckpointState:
+        """Forget a final checkpoint that has failed, because the job trains on."""
+        return replace(self, last_problem=None, last_unusable=(), last_tries=0)

@@ -22,7 +22,6 @@ TRAINED_S = 20.0  # shorter jobs need no copy
 SILENT_S, START_S = 10.0, 60.0  # without an answer, before a holder has failed; the latter for its first one
 SHUN_S, LONGEST_SHUN_S = 30.0, 3600.0  # before a node that has failed holds the copy again; it doubles
 CALM_S = 2 * LONGEST_SHUN_S  # without a failure, before the doubling starts over
-GRANT_S = 4.0  # for the server to grant a replacement
 MIB = 1 << 20
 _ENDS = (Stage.CLOSING, Stage.ENDED)
 _SAVES = (Stage.SAVING, Stage.FINISHING)
@@ -62,13 +61,6 @@ def direct_copies(group: Group, seen: Observation, now: float) -> tuple[Group, t
             target = agent.status.inbox
     is_wrong = any(_responds(agent) and _copy_of(agent).to != target for agent in seen.agents[:1])
     return group, (SendCopies(target),) if is_wrong and group.stage not in _ENDS else ()
-
-
-def must_save_copy(group: Group, now: float) -> bool:
-    """Return whether the holder of the last good state cannot wait for a replacement."""
-    roster = group.roster
-    is_hopeless = not roster.spares and now - (roster.short_since or now) > GRANT_S
-    return roster.needs_copy and (roster.copy.is_urgent or (roster.copy.must_go and is_hopeless))
 
 
 def correct_safe_steps(group: Group, ranks: tuple[RankReport, ...]) -> tuple[RankReport, ...]:

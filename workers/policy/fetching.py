@@ -34,7 +34,7 @@ def await_state(group: Group, seen: Observation, now: float) -> Turn | None:
     problem = problem or f"not done within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
     if restore.newest_step is not None:
         return abandon_repeat(group, now, problem)
-    if group.is_only_on_holder:  # the new node may be at fault, and the holder can still write a checkpoint
+    if group.depends_on_holder:  # the new node may be at fault, and the holder can still write a checkpoint
         text = f"the replacement could not get the copy of step {restore.step}, so its holder writes it to storage: {problem}"
         return group.say(now, EventReason.STATE_UNUSABLE, text).go(Stage.SAVING, now)
     text = f"step {restore.step} cannot be restored from the nodes' memory, so the ranks restart from the next best state: {problem}"
@@ -56,7 +56,8 @@ def _allow_restore(group: Group, now: float) -> Decision:
 def state_is_ready(group: Group) -> Group:
     """Note that every node has the state of ``group.restore``, and let leaving nodes go."""
     group = group.with_roster(leaving=(), retired=(*group.roster.retired, *group.roster.leaving))
-    return replace(group, restore=group.restore and replace(group.restore, pending=False), unfetched=())
+    restore = group.restore and replace(group.restore, pending=False)
+    return replace(group, restore=restore, unfetched=(), checkpointing=group.checkpointing.without_last_tries())
 
 
 def _say_source(group: Group, restore: RestoreOrder, from_peers: bool, now: float) -> Group:

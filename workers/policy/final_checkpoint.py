@@ -85,7 +85,7 @@ def _is_overdue(group: Group, seen: Observation, now: float) -> bool:
 
 def _absent(group: Group, seen: Observation, now: float) -> dict[int, str]:
     """Return the nodes for which we no longer wait, with the reason."""
-    if group.is_only_on_holder:
+    if group.depends_on_holder and group.roster.untried:
         return dict.fromkeys(group.spec.lineup, GONE)
     has_waited = group.reason in AFTER_WAITING
     is_late = has_waited or now - group.since > AGENT_RETURN_S

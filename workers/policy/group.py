@@ -317,19 +317,15 @@ class Group:
         """Whether the final checkpoint is tried until storage accepts it. A job that should make room trains on instead."""
         if self.end is not None:
             return self.end.will_resume
-        return self.stage is Stage.FINISHING or self.outcome is not None or self.roster.vacate is None or self.has_only_copy
+        cannot_train = self.stage is Stage.FINISHING or self.outcome is not None or (self.depends_on_holder and not self.roster.vacates)
+        return cannot_train or self.roster.vacate is None
 
     @property
-    def has_only_copy(self) -> bool:
-        """Whether the job's only node is lost, and it wants another one for the state on its copy holder."""
-        return self.roster.needs_copy and len(self.roster.lost) == len(self.spec.nodes) == 1 and not self.roster.vacates
-
-    @property
-    def is_only_on_holder(self) -> bool:
-        """Whether a replacement has joined, but only the copy holder has the job's state so far."""
+    def depends_on_holder(self) -> bool:
+        """Whether only the copy holder has the job's state: its one node is lost, or the replacement has not fetched the copy yet."""
         roster = self.roster
-        is_replaced = roster.last_trained_size == len(self.spec.nodes) == 1  # a job that grows still has its node
-        return is_replaced and roster.needs_copy and len(roster.leaving) == 1 and not roster.vacates
+        is_replaced = roster.last_trained_size == 1 and len(roster.leaving) == 1
+        return roster.needs_copy and len(self.spec.nodes) == 1 and (bool(roster.lost) or is_replaced)
 
     def with_roster(self, **changes: Any) -> Group:
         return replace(self, roster=replace(self.roster, **changes))

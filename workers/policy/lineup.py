@@ -63,10 +63,17 @@ def _retire_gone(group: Group, agents: Mapping[int, AgentSeen], now: float) -> G
     """Give up on leaving nodes that can no longer hand over their state."""
     roster = group.roster
     gone = tuple(place for place in roster.leaving if _why_gone(agents[place.index], now))
-    awaits_node = group.stage in (Stage.REPLACING, Stage.SAVING) and group.end is None and group.outcome is None and not roster.spares
-    if group.has_only_copy and awaits_node:  # the job has no node to train on, so it can wait for a silent holder
+    if _can_await_holder(group):
         gone = tuple(place for place in gone if agents[place.index].node_lost)
     return group.with_roster(leaving=tuple(place for place in roster.leaving if place not in gone), retired=roster.retired + gone)
+
+
+def _can_await_holder(group: Group) -> bool:
+    """Return whether a silent holder delays nothing, because the job has no node to train on."""
+    roster = group.roster
+    is_ending = group.end is not None or group.outcome is not None or roster.vacates
+    has_no_node = bool(roster.lost) and all(spare.warming_since is not None for spare in roster.spares)
+    return group.depends_on_holder and has_no_node and group.stage in (Stage.REPLACING, Stage.SAVING) and not is_ending
 
 
 def _retire_spares(group: Group, agents: Mapping[int, AgentSeen], recalled: frozenset[int], now: float) -> Group:
@@ -134,7 +141,7 @@ def node_report(group: Group) -> NodeReport:
         copy_holder=roster.copy.granted,
         copy_bytes=roster.copy.wanted_bytes,
         failed_holders=frozenset(roster.copy.failed),
-        needs_copy=roster.needs_copy,
+        last_state_on=roster.copy.holder.node_id if roster.copy.holder and roster.needs_copy else None,
     )
 
 

@@ -23,12 +23,11 @@ from workers.policy.budget import TABLE
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_schedule import common_pin, step_ahead
 from workers.policy.checkpointing import busy
-from workers.policy.copy_holding import must_save_copy
 from workers.policy.ending import STOP_LIMIT_S, lose_group
 from workers.policy.failing import fail, lose_for, node_names, node_verdict, not_ready
-from workers.policy.final_checkpoint import save_last
 from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, Recovery, Stage, Turn
 from workers.policy.incidents import amend, new_incident, put
+from workers.policy.last_copy import must_save_copy
 from workers.policy.lineup import Lineup, best_lineup, shun, sizes
 from workers.policy.locating import without_storage
 from workers.policy.lost_nodes import FILES_LOST, losses
@@ -38,7 +37,6 @@ from workers.policy.verdict import Verdict
 PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
 MONITOR_S = 30.0  # for a node's monitor to find the fault that ranks have hit
 CUT_OFF_S = 60.0  # for nodes with irreplaceable state to respond again; Ray usually gives up on them sooner
-REFETCH_S = 30.0  # between tries, while a replacement cannot fetch a copy and its holder cannot save it
 FEW_STEPS = 2  # no job waits for these
 BY_THE_CODE = (FailureClass.USER, FailureClass.INTERNAL)
 BY_THE_SCRIPT = (*BY_THE_CODE, FailureClass.OUT_OF_MEMORY)
@@ -58,43 +56,13 @@ def after_loss(group: Group, seen: Observation, now: float) -> Turn:
         return lose_for(group, now, verdict, verdict.node, Reason.NODE_LOST, f"{evidence}, so the job needs other nodes")
     if group.recovery is None:
         return fail(group, now, verdict)
-    if must_save_copy(group, now) and not _has_node_before_storage(group, now):
+    if must_save_copy(group, now):
         return _stop_waiting(group, now, f"{evidence}, and the node with the copy of its state cannot keep that")
     return replace_nodes(group if group.stage is Stage.REPLACING else group.go(Stage.REPLACING, now), seen, now)
 
 
 def _stop_waiting(group: Group, now: float, why: str) -> Turn:
-    """A copy is saved before the group has an outcome, because only then can it still get a node."""
-    return group.go(Stage.SAVING, now) if group.has_only_copy else lose_group(group, now, Reason.NODE_LOST, why)
-
-
-def save_copy(group: Group, seen: Observation, now: float) -> Turn:
-    """End the attempt once the holder has saved its copy. While it cannot, take a node that comes."""
-    if _has_node_before_storage(group, now) and not busy(seen):
-        return group.go(Stage.REPLACING, now)
-    if isinstance(last := save_last(group, seen, now), tuple):
-        return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
-    limit = f"within timeouts.replace_s = {group.spec.timeouts.replace_s:g} s"
-    when = "before the copy of its state had to give way" if group.roster.copy.must_go else limit
-    text = f"the job has lost node {group.spec.nodes[0].label}, and no replacement was ready {when}, so it waits for a node"
-    return replace(lose_group(group, now, Reason.NODE_LOST, text).group, since=group.since)
-
-
-def save_unfetched_copy(group: Group, seen: Observation, now: float) -> Turn:
-    """End the attempt once the holder has saved what the replacement could not fetch. Without storage, fetch it again."""
-    if group.storage_wait is not None and not busy(seen):
-        group = replace(group.go(Stage.STOPPING, now), storage_wait=None, not_before=now + REFETCH_S)
-        return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
-    if isinstance(last := save_last(group, seen, now), tuple):
-        return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
-    return lose_group(group, now, Reason.NODE_LOST, "the replacement could not get the job's copy, so a new attempt starts from storage")
-
-
-def _has_node_before_storage(group: Group, now: float) -> bool:
-    """Return whether the holder cannot save its copy, but a node can take it."""
-    if group.checkpointing.last_problem is not None:
-        return bool(group.roster.spares)
-    return group.storage_wait is not None and best_lineup(group, now) is not None
+    return group.go(Stage.SAVING, now) if group.depends_on_holder else lose_group(group, now, Reason.NODE_LOST, why)
 
 
 def _has_lost_all_snapshots(group: Group) -> bool:
@@ -201,7 +169,7 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
         lost=frozenset(),
         last_trained_size=roster.last_trained_size or len(before),
     )
-    checkpointing = replace(group.checkpointing, last_problem=None, last_tries=0)  # of a copy holder that could not save
+    checkpointing = group.checkpointing.without_last_tries()  # of a copy holder that could not save
     group = replace(group, spec=replace(group.spec, nodes=lineup), unfetched=(), checkpointing=checkpointing)
     return group.say(now, EventReason.NODES_CHANGED, text)
 

@@ -52,13 +52,14 @@ from workers.policy.group import (
 from workers.policy.hang_check import check_hang
 from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
 from workers.policy.incidents import now_training, remember_last_step, with_witnesses
+from workers.policy.last_copy import save_copy
 from workers.policy.lineup import best_lineup, keep_roster
 from workers.policy.lost_nodes import breaks
 from workers.policy.outputs import await_outputs
 from workers.policy.own_checkpoints import blame_checkpoint
 from workers.policy.protection import judge_protection, remember_protection
 from workers.policy.repeating import find_wrong_ending, release_held, warn_if_interrupted
-from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes, save_copy, save_unfetched_copy
+from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
 from workers.policy.replicas import compare_replicas, repair_replicas, separate_replicas
 from workers.policy.restoring import locate, stage
 from workers.policy.rollback import finish_rollback
@@ -115,7 +116,7 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
         return repair
     if group.end is not None and (group.stage in _ENDS_AT_ONCE or ranks_wait(group, seen)):
         group = end_idle(group, now)
-    if group.roster.vacates and group.stage in _BETWEEN_GENERATIONS and not group.roster.untried:  # else its state is on the way
+    if group.roster.vacates and group.stage in _BETWEEN_GENERATIONS and not _is_state_on_its_way(group):
         group = group.go(Stage.SAVING, now)
     if must_save_now(group, seen, now):
         group = replace(group.go(Stage.SAVING, now), training=False, stacks_asked_at=None)
@@ -124,6 +125,11 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
     if group.stage in (Stage.WARMING, Stage.LAUNCHING, Stage.TRAINING) and (crash := launcher_crash(group, seen, now)):
         return not_ready(group, seen, now, crash) if group.stage is Stage.WARMING else fail(group, now, crash)
     return await_storage(group, seen, now) or _HANDLERS[group.stage](group, seen, now)
+
+
+def _is_state_on_its_way(group: Group) -> bool:
+    """Return whether a new lineup must get the state before that can be saved."""
+    return group.roster.untried and not (group.depends_on_holder and group.roster.lost)
 
 
 def _end_must_wait(group: Group, seen: Observation, now: float) -> bool:
@@ -335,10 +341,8 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
 def _save(group: Group, seen: Observation, now: float) -> Turn:
     if group.end is not None or group.outcome is not None:
         return saving(group, seen, now)
-    if group.has_only_copy and not at_rung(group):
+    if group.depends_on_holder and not (group.roster.vacates or at_rung(group)):
         return save_copy(group, seen, now)
-    if group.is_only_on_holder and not at_rung(group):
-        return save_unfetched_copy(group, seen, now)
     return save_and_vacate(group, seen, now)
 
 

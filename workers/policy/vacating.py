@@ -59,8 +59,7 @@ def save_and_vacate(group: Group, seen: Observation, now: float) -> Turn:
         if last is None:
             return close_group(group, now, Outcome.STOPPED, Reason.PREEMPTED, group.roster.vacate.why)
         group = _refuse(group, now, last)
-    state = replace(group.checkpointing, last_problem=None, last_unusable=(), last_tries=0)
-    return replace(group.go(Stage.STOPPING, now), checkpointing=state)
+    return replace(group.go(Stage.STOPPING, now), checkpointing=group.checkpointing.without_last_tries())
 
 
 def started_small(group: Group) -> bool:

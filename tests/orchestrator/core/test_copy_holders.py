@@ -14,13 +14,13 @@ from orchestrator.core.copy_holders import MOST_COPIES, MOST_SEARCHES
 from orchestrator.core.model import Node, NodeState, Wish, World
 from orchestrator.core.pace import Behind, Pace
 from orchestrator.core.plan import plan
-from orchestrator.core.states import JobState
+from orchestrator.core.states import AttemptState, Desired, JobState
 from tests.orchestrator.decisions import running
 from tests.orchestrator.make import NOW, ROOTS, SILENT, attempt, job, node, seen, spec
 from workers.contract.messages import GroupPhase, NodePlace, NodeReport
 
 GIB = 2**30
-LOST = {"gone": frozenset({0}), "missing": 1, "wanted": 1, "needs_copy": True}
+LOST = {"gone": frozenset({0}), "missing": 1, "wanted": 1, "last_state_on": "a"}
 
 
 class Cluster:
@@ -135,7 +135,7 @@ def test_the_own_replacement_evicts_other_copies_and_its_own_only_after_the_rest
     assert cluster.run(**LOST).attempt.nodes[-1] == NodePlace(2, "a")
     cluster.run()
     assert cluster.holders == ["a", None]
-    step = cluster.run(gone=frozenset(), missing=0, wanted=0, needs_copy=False, lineup=frozenset({2}))
+    step = cluster.run(gone=frozenset(), missing=0, wanted=0, last_state_on=None, lineup=frozenset({2}))
     assert "node a now runs the job itself" in step.events[-1].message
 
 
@@ -146,7 +146,25 @@ def test_a_drained_holder_is_remembered_while_it_has_the_last_state() -> None:
     for _ in range(2):
         site = cluster.run(**LOST).job.copy_site
         assert (site.holder, site.last_state_on) == (None, "a")
-    assert cluster.run(needs_copy=False).job.copy_site.last_state_on is None
+    assert cluster.run(last_state_on=None).job.copy_site.last_state_on is None
+
+
+@pytest.mark.parametrize(("named", "recorded"), [("a", "a"), ("b", "b"), ("c", None)], ids=["withdrawn", "new", "never a holder"])
+def test_the_last_state_is_where_the_coordinator_says(named: str, recorded: str | None) -> None:
+    cluster = Cluster(node("a"), node("b", free_cpus=0), node("c", cpus=0))
+    cluster.run()
+    cluster.change("a", wish=Wish.DRAINING)
+    cluster.run()
+    assert cluster.holders == ["b"]
+    assert cluster.run(**LOST | {"last_state_on": named}).job.copy_site.last_state_on == recorded
+
+
+def test_a_last_state_is_remembered_while_its_job_is_being_suspended() -> None:
+    cluster = Cluster(node("a"))
+    cluster.run()
+    cluster.world = replace(cluster.world, jobs=(replace(cluster.world.jobs[0], desired=Desired.SUSPEND),))
+    assert cluster.run().attempt.state is AttemptState.ENDING
+    assert cluster.run(**LOST).job.copy_site.last_state_on == "a"
 
 
 def test_a_last_state_gives_way_after_smaller_copies() -> None:
@@ -162,7 +180,7 @@ def test_a_last_state_gives_way_after_smaller_copies() -> None:
 def test_the_holder_takes_over_unless_it_is_colder_or_short_of_memory(warm: str, free_gb: float, replacement: str) -> None:
     cluster = Cluster(node("a", memory_gb=2), node("b", free_memory_gb=free_gb), warm_nodes={"0": list(warm)})
     cluster.run()
-    assert (cluster.run(**LOST).attempt.nodes[-1].node_id, cluster.holders) == (replacement, ["b"])
+    assert (cluster.run(**LOST | {"last_state_on": "b"}).attempt.nodes[-1].node_id, cluster.holders) == (replacement, ["b"])
 
 
 @pytest.mark.parametrize(("copy_bytes", "said"), [(0, "none yet"), (5 * GIB, "Raise resources.memory_gb"), (2**63 - 1, "Raise")])

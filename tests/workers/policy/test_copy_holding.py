@@ -7,11 +7,13 @@ from typing import Any
 
 import pytest
 
+from keepstep.protocol.report import Source
 from tests.workers.make import GENERATION, NOW, committed, group, held, look, rank, recovery, said, spec, status
-from workers.contract.agent_messages import AgentEnd, CopyStatus
-from workers.contract.messages import Grant, NodePlace, SafeSteps
+from workers.contract.agent_messages import AgentEnd, CopyStatus, FetchStatus, RestoreOrder
+from workers.contract.messages import Grant, NodePlace, SafeSteps, Vacate
 from workers.policy.actions import Release, SendCopies
 from workers.policy.causes import Cause
+from workers.policy.checkpoint_actions import Failed, SaveCheckpoint
 from workers.policy.copy_holding import correct_safe_steps
 from workers.policy.group import AgentSeen, Decision, Group, Shutdown, Spare, Stage
 from workers.policy.lineup import node_report
@@ -25,6 +27,8 @@ PLACE, PORT = NodePlace(1, "n1"), status(1).inbox
 ALONE = group(Stage.TRAINING, given=spec(1), training=True, started_at=NOW - 30)
 COPIED = ALONE.with_roster(next_index=2).with_copy(bytes=2 << 20, granted=PLACE, holder=PLACE, indexes=frozenset({1}), has_step=True)
 STOPPED = replace(COPIED, stage=Stage.STOPPING, training=False, recovery=recovery())
+REPLACED = STOPPED.with_roster(leaving=(PLACE,), last_trained_size=1)
+VACATE = Vacate("another job needs its node", whole=True)
 SILENT = AgentSeen(0, status(0, rank(0), copy=CopyStatus(bytes=1 << 20)))
 SENDS = AgentSeen(0, status(0, rank(0), copy=CopyStatus(to=PORT)), heard_at=NOW - 5)
 LOST = replace(SENDS, missing_since=NOW - 1, node_lost=True, ranks_ended_by=NOW + 20)
@@ -116,8 +120,37 @@ def test_a_job_without_a_node_waits_long_for_the_silent_holder_of_its_last_state
 
 
 def test_a_job_that_grows_does_not_depend_on_its_holder() -> None:
-    replaced = STOPPED.with_roster(leaving=(PLACE,), last_trained_size=1)
-    assert (replaced.is_only_on_holder, replace(replaced, spec=spec(2)).is_only_on_holder) == (True, False)
+    assert (REPLACED.depends_on_holder, replace(REPLACED, spec=spec(2)).depends_on_holder) == (True, False)
+
+
+@pytest.mark.parametrize("vacate", [None, VACATE], ids=["runs", "makes room"])
+def test_a_copy_that_the_replacement_cannot_fetch_is_saved(vacate: Vacate | None) -> None:
+    given = replace(REPLACED, stage=Stage.TRAINING, restore=RestoreOrder(Source.PEER, 39, pending=True)).with_roster(vacate=vacate)
+    node = AgentSeen(0, status(0, rank(0, step=None, new_step_at=None), fetch=FetchStatus(problem="no room")))
+    after = decide(given, node).group
+    assert (after.stage, after.unfetched, after.roster.needs_copy) == (Stage.SAVING, (), True)
+
+
+@pytest.mark.parametrize(("storage_away", "tries", "stays"), [(True, 0, True), (False, 0, True), (False, 5, False)])
+def test_an_unfetched_copy_outlives_a_few_failed_writes(storage_away: bool, tries: int, stays: bool) -> None:
+    given = replace(REPLACED, stage=Stage.SAVING, checkpointing=replace(REPLACED.checkpointing, last_tries=tries))
+    given = given.with_roster(vacate=VACATE, refusal="its last checkpoint could not be written")
+    failed = Failed(SaveCheckpoint(GENERATION, 39, last=True), "cannot write", storage_away=storage_away)
+    after = decide(given, AgentSeen(0, status(0)), results=(failed,)).group
+    assert (after.stage is Stage.STOPPING and after.outcome is None) is stays
+    assert any("tries to get it again" in event.message and "cannot write" in event.message for event in after.events) is stays
+
+
+def test_a_job_that_must_make_room_saves_its_copy_when_the_replacement_is_lost_too() -> None:
+    assert decide(REPLACED.with_roster(vacate=VACATE), LOST).group.stage is Stage.SAVING
+
+
+@pytest.mark.parametrize("is_ready", [False, True])
+def test_a_silent_holder_is_kept_until_a_replacement_is_ready(is_ready: bool) -> None:
+    spare = Spare(NodePlace(2, "n2"), None if is_ready else NOW)
+    given = replace(STOPPED, stage=Stage.REPLACING).with_roster(leaving=(PLACE,), spares=(spare,))
+    others = (AgentSeen(2, status(2, ready=is_ready)), replace(holder(), missing_since=NOW - 100))
+    assert (PLACE in decide_group(given, look(LOST, others=others), NOW).group.members) is not is_ready
 
 
 def test_a_copy_that_cannot_be_saved_waits_for_the_node_that_is_coming() -> None:

@@ -116,7 +116,7 @@ async def copied(folder: Path, patch: pytest.MonkeyPatch, script: str = PLAIN, *
     from tests.workers.local_group import coordinated  # imports Ray
 
     patch.setattr("workers.policy.copy_holding.TRAINED_S", 0.0)
-    patch.setattr("workers.policy.copy_holding.GRANT_S", 0.0)
+    patch.setattr("workers.policy.last_copy.GRANT_S", 0.0)
     patch.setattr("workers.state.copy_sender.LONG_STEP_S", 0.01)
     patch.setattr("workers.agent.copy_holder.FULL_PERCENT", 101.0)
     async with coordinated(led_spec(folder, deadlock_s=WAIT_S, **changes), patch, script) as group:
@@ -198,7 +198,7 @@ def test_a_copy_that_can_be_neither_fetched_nor_saved_is_fetched_again(tmp_path:
         async with copied(tmp_path, monkeypatch) as job:
             holder: Any = job.group.holders[1].agent
             holder.spec = replace(holder.spec, storage_url=str(tmp_path / "unmounted"))
-            monkeypatch.setattr("workers.policy.replacing.REFETCH_S", 0.5)
+            monkeypatch.setattr("workers.policy.last_copy.REFETCH_S", 0.5)
             await job.lose_node()
             with monkeypatch.context() as broken:
                 broken.setattr("workers.state.fetcher.Fetcher._make_room", fill_memory)

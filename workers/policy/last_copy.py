@@ -1,0 +1,75 @@
+"""PURE: protects the state of a job on one node while only its copy holder has it. See ``Group.depends_on_holder``.
+
+    no node comes in time, the holder must give way, or the replacement cannot fetch -> SAVING -> a new attempt starts from storage
+                                                            the holder cannot write: back to a replacement <-'
+
+The copy is saved before the group has an outcome, because only then can the job still get a node.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.reasons import EventReason, Reason
+from workers.policy.actions import StopRanks
+from workers.policy.checkpointing import busy
+from workers.policy.ending import lose_group
+from workers.policy.final_checkpoint import save_last
+from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn
+from workers.policy.lineup import best_lineup
+
+GRANT_S = 4.0  # for the server to grant a replacement
+REFETCH_S = 30.0  # between tries, while the replacement cannot fetch the copy and the holder cannot save it
+MOST_FAILED_WRITES = 6  # then the job gives up the copy; writes to storage that is away do not count
+
+
+def must_save_copy(group: Group, now: float) -> bool:
+    """Return whether the holder cannot wait for a replacement, and saving may work."""
+    roster = group.roster
+    is_hopeless = not roster.spares and now - (roster.short_since or now) > GRANT_S
+    must_give_way = roster.copy.is_urgent or (roster.copy.must_go and is_hopeless)
+    return roster.needs_copy and must_give_way and not _prefers_new_node(group, now)
+
+
+def save_copy(group: Group, seen: Observation, now: float) -> Turn:
+    """End the attempt once the holder has saved its copy. While it cannot, let a replacement fetch the copy instead."""
+    if not busy(seen):
+        if group.roster.lost and _prefers_new_node(group, now):
+            return group.go(Stage.REPLACING, now)
+        if not group.roster.lost and (problem := _find_passing_problem(group)):
+            return _fetch_again(group, now, problem)
+    last = save_last(group, seen, now)
+    if isinstance(last, tuple):
+        return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
+    lost = lose_group(group, now, Reason.NODE_LOST, _explain_end(group)).group
+    return replace(lost, since=group.since)  # its time to save does not start over
+
+
+def _prefers_new_node(group: Group, now: float) -> bool:
+    """Return whether the holder cannot save its copy, but a node can take it."""
+    if group.checkpointing.last_problem is not None:
+        return bool(group.roster.spares)
+    return group.storage_wait is not None and best_lineup(group, now) is not None
+
+
+def _find_passing_problem(group: Group) -> str | None:
+    """Return why the holder cannot save its copy, unless it has failed too often."""
+    if group.checkpointing.last_tries >= MOST_FAILED_WRITES:
+        return None
+    return group.checkpointing.last_problem or (group.storage_wait.problem if group.storage_wait else None)
+
+
+def _fetch_again(group: Group, now: float, problem: str) -> Decision:
+    text = f"the holder cannot save the copy either, so the replacement tries to get it again in {REFETCH_S:.0f} s: {problem}"
+    group = group.say(now, EventReason.STATE_UNUSABLE, text).go(Stage.STOPPING, now)
+    checkpointing = replace(group.checkpointing, last_problem=None)
+    group = replace(group, checkpointing=checkpointing, storage_wait=None, not_before=now + REFETCH_S)
+    return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
+
+
+def _explain_end(group: Group) -> str:
+    if not group.roster.lost:
+        return "the replacement could not get the job's copy, so a new attempt starts from storage"
+    limit = f"within timeouts.replace_s = {group.spec.timeouts.replace_s:g} s"
+    when = "before the copy of its state had to give way" if group.roster.copy.must_go else limit
+    return f"the job has lost node {group.spec.nodes[0].label}, and no replacement was ready {when}, so it waits for a node"
