@@ -76,6 +76,7 @@ def measure_sharded(rounds: int) -> Samples:
     shape = scale.SHAPES["sharded"]
     ours = scale.measure(scale.our_system(shape), shape, rounds)
     samples = {"plain_copy": [measure_limits(ours.size).copy_s * 1000]}
+    samples["script_alone"] = [scale.measure_script_alone(shape) for _ in range(rounds)]
     phases_s = [{phase: ms / 1000 for phase, ms in incident["phases_ms"].items()} for incident in ours.incidents]
     samples |= collect_phases("rank", phases_s[1 : rounds + 1]) | collect_phases("node", phases_s[rounds + 1 :])
     peers = [scale.measure(peer, shape, rounds) for peer in scale.list_peers(shape)]

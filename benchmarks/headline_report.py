@@ -41,6 +41,7 @@ def _list_comparisons() -> Iterator[Comparison]:
     for part, name in STACKS.items():
         title = f"{name}: lost node, once it is noticed"
         yield Comparison(title, part, "node_after_notice", "rank", "a killed rank", goal=1.5, is_speedup=False)
+    yield Comparison("1 GB sharded: killed rank", "sharded", "keepstep_rank", "script_alone", "the script alone", is_speedup=False)
     stall = "1 GB sharded: stall per snapshot"
     yield Comparison(stall, "sharded", "keepstep_stall", "torchrun_stall", "`async_save`", "ms")
     yield Comparison(stall, "sharded", "keepstep_stall", "plain_copy", "a plain copy", "ms", 0.1, is_speedup=False)

@@ -158,6 +158,16 @@ def is_exact(facts: list[dict[str, Any]], shape: Shape, script: str = "large_pla
         return found <= digests(facts_of(job))
 
 
+def measure_script_alone(shape: Shape) -> float:
+    """Return the seconds that a bare run needs to build its model and run one step, after its imports. No restart can be faster."""
+    with (
+        tempfile.TemporaryDirectory(prefix="ks-bench-") as folder,
+        Bare("alone", "large_plain.py", shape.env(every=10**9)).submit(Path(folder), shape.nodes) as job,
+    ):
+        first_step(job)
+        return job.steps()[0].at - min(fact["began_at"] for fact in facts_of(job) if "began_at" in fact)
+
+
 def beside_peers(shape: Shape, seen: list[Measured], limits: Limits) -> str:
     lines = [
         f"| {shape} | stall per save, ms | in plain copies | killed | to the next new step, s | steps done again |",

@@ -28,6 +28,7 @@ def local(tensor: Any) -> torch.Tensor:
 
 class LargeTraining:
     def __init__(self) -> None:
+        began_at = time.time()
         torch.set_num_threads(1)
         torch.manual_seed(0)
         self._rank, self._sleep_s = dist.get_rank(), float(os.environ["BENCH_SLEEP_S"])
@@ -40,6 +41,7 @@ class LargeTraining:
         self.optimizer = torch.optim.AdamW(self.model.parameters(), fused=True)
         self.size = 3 * sum(local(p).nbytes for p in self.model.parameters())
         self._log = os.open(f"{FOLDER}/rank-{self._rank}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        self.note(began_at=began_at)
 
     def backward(self, step: int) -> None:
         time.sleep(self._sleep_s)
