@@ -71,6 +71,7 @@ def test_a_rank_that_is_stuck_is_ended_on_proof_and_long_before_the_limit(server
 QUIET = "import os, time\nprint('up', flush=True)\ntime.sleep(1000 if os.environ['KEEPSTEP_GENERATION'] < '9' else 0)\n"
 
 
+@pytest.mark.exhaustive
 def test_a_silent_script_without_steps_is_not_restarted_forever(server: Server) -> None:
     job = server.submit({"train.py": QUIET}, framework="plain", resources={"nodes": 1}, checkpoint={}, timeouts={"silence_s": 1})
     ended = job.wait()

@@ -33,6 +33,7 @@ def test_the_incident_says_that_the_curve_jumped_just_before_the_job_ended(serve
     assert [incident["warnings"] for incident in job.items("incidents")] == [[], [warning]]
 
 
+@pytest.mark.exhaustive
 def test_one_curve_through_kills_of_rank_agent_coordinator_server_and_node(server: Server) -> None:
     checkpoint = {"snapshot_every_steps": 1, "every_steps": 100}
     job = server.script("measures", framework="plain", resources={"processes_per_node": 1}, checkpoint=checkpoint)

@@ -44,7 +44,7 @@ def stop(job: Job) -> list[int]:
     return pids
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_damaged_and_lost_memory_is_made_whole_by_the_other_node(server: Server, uninterrupted: str) -> None:
     job = char_lm(server, checkpoint={"every_steps": 15})
     job.wait_step(10)

@@ -55,7 +55,7 @@ def test_training_outlives_rank_agent_coordinator_all_of_these_and_server(server
     job.assert_nothing_left()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_plain_script_with_four_ranks_killed_twice_ends_right(server: Server) -> None:
     job = server.script("toy", resources={"nodes": 2}, env={"STEPS": "100"}, checkpoint={})
     for generation, rank in ((0, 3), (1, 0)):

@@ -17,7 +17,8 @@ from tests.cluster.moving import assert_replaced, assert_undisturbed, curve, exp
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
-@pytest.mark.parametrize("flaw", ["flaky", pytest.param("slow", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("flaw", ["flaky", "slow"])
+@pytest.mark.exhaustive
 def test_the_only_job_leaves_a_bad_node(server: Server, flaw: str) -> None:
     job = moving(server, {"nodes": 2}, restart={"max_infrastructure": 1000})  # it crashes for as long as the new node warms up
     bad = node_of(job, 1)

@@ -63,6 +63,7 @@ def test_two_pythons_and_two_versions_of_a_package_survive_a_kill(server: Server
         job.assert_nothing_left()
 
 
+@pytest.mark.exhaustive
 def test_a_build_survives_the_death_of_its_agent_and_has_its_own_state_and_row(server: Server, tmp_path: Path) -> None:
     pid, go = tmp_path / "pid", tmp_path / "go"
     setup = f"test ! -e half; touch half; echo $$ $PPID >> {pid}; while test ! -e {go}; do sleep 0.05; done"

@@ -49,7 +49,8 @@ def kill_server_once(site: Server, what: str, check: Callable[[], Any]) -> None:
     site.up()
 
 
-@pytest.mark.parametrize("each", [2, pytest.param(15, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("each", [2, 15])
+@pytest.mark.exhaustive
 def test_a_project_gets_its_quota_back_and_its_victims_lose_nothing_although_the_server_dies(site: Server, each: int) -> None:
     borrowers = [submit(site, "vision", 2.0 if number < 4 else 0.02) for number in range(max(4, each))]
     for job in borrowers[:4]:

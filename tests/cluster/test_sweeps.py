@@ -49,6 +49,7 @@ def test_prepare_sweep_and_evaluate_with_the_server_killed(server: Server, tmp_p
     assert first.read_text() == second.read_text() == third.read_text()
 
 
+@pytest.mark.exhaustive
 def test_a_job_stops_at_its_cost_limit_and_loses_no_step(server: Server) -> None:
     job = server.submit({"t.py": TRAIN}, command="python t.py 0.1", env={"STEPS": 10**6, "SLEEP": 0.05}, max_cost=12, **ONE)
     stopped = job.wait_state("SUSPENDED")

@@ -116,6 +116,7 @@ print(api.WHOSE, state["w"], flush=True)
 """
 
 
+@pytest.mark.exhaustive
 def test_a_project_with_packages_named_like_ours_survives_a_kill(server: Server) -> None:
     """``orchestrator`` has no ``__init__.py``."""
     files = {"api.py": "WHOSE = 'mine'", "orchestrator/plan.py": "STEPS = 300", "workers/__init__.py": "", "workers/net.py": "GAIN = 2"}
@@ -150,6 +151,7 @@ while run.steps < 40:
 """
 
 
+@pytest.mark.exhaustive
 def test_a_program_that_fails_on_nan_goes_back_to_the_state_before(server: Server) -> None:
     spec = {"framework": "plain", "resources": {"nodes": 1}, "restart": {"max_user_errors": 1}}
     job = server.submit({"train.py": POISONED}, checkpoint={"every_steps": 10}, success={"steps": 40}, **spec)

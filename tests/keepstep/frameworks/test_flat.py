@@ -24,9 +24,9 @@ def runs(warm: Warm, shm: Path, tmp_path: Path) -> ShardedRuns:
     [
         ("evaluates background", 2, {5: 5}),
         pytest.param("orig evaluates bf16 background", 3, {5: 5}, marks=pytest.mark.exhaustive),
-        ("orig gradients_only accumulates", 2, {5: 3}),
+        pytest.param("orig gradients_only accumulates", 2, {5: 3}, marks=pytest.mark.exhaustive),
         pytest.param("orig", 1, {5: 5}, marks=pytest.mark.exhaustive),
-        ("critic version2", 2, {5: 3}),
+        pytest.param("critic version2", 2, {5: 3}, marks=pytest.mark.exhaustive),
     ],
 )
 def test_exact_resume_and_export(runs: ShardedRuns, options: str, ranks: int, kills: dict[int, int]) -> None:

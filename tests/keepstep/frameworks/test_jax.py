@@ -81,7 +81,7 @@ def test_a_rank_that_fails_does_not_wait_for_the_others(shm: Path, args: str, co
         group.end()
 
 
-@pytest.mark.parametrize("way", ["alone", "local_batch", *(pytest.param(way, marks=pytest.mark.exhaustive) for way in ("mesh", "pmap"))])
+@pytest.mark.parametrize("way", ["alone", *(pytest.param(way, marks=pytest.mark.exhaustive) for way in ("local_batch", "mesh", "pmap"))])
 def test_ranks_that_train_separate_models_get_a_warning(shm: Path, way: str) -> None:
     group = Group(shm, 2, KEEPSTEP_FRAMEWORK="jax")
     try:

@@ -58,8 +58,8 @@ def job(warm_trainers: Warm, shm: Path, tmp_path: Path) -> Job:
     ("options", "ranks", "kills"),
     [
         ("swa no_validation", 1, [4, 12, "end"]),
-        ("ema new_folder", 1, [4]),
-        ("gradual", 1, [4, 7]),
+        pytest.param("ema new_folder", 1, [4], marks=exhaustive),
+        pytest.param("gradual", 1, [4, 7], marks=exhaustive),
         pytest.param("backbone", 2, [2, 3, 4, 8], marks=exhaustive),
         pytest.param("swa no_norm", 1, [2, 3, 6, 11, "end"], marks=exhaustive),
         pytest.param("backbone swa", 2, [2, 3, 7, 12], marks=exhaustive),

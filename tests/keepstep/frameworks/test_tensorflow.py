@@ -69,6 +69,7 @@ def test_tf_keras_fit_resumes_with_its_metrics_rate_and_loss_scale(train: Train,
     assert (step_lines(ended), final_weights(ended)) == ({}, final_weights(first))
 
 
+@pytest.mark.exhaustive
 def test_the_loss_of_tf_keras_does_not_grow_with_the_replicas(train: Train) -> None:
     """The test of stopping workers watches the loss of two ranks."""
     assert len(step_lines(train("tf_keras fit watched", 1)[0])) == 12
@@ -80,6 +81,7 @@ def test_a_custom_loop_resumes_and_the_workers_split_each_batch(train: Train) ->
         assert [sample for output in outputs for sample in json.loads(output[f"step={step}"])] == next(batches).tolist()
 
 
+@pytest.mark.exhaustive
 def test_keras_3_resumes_with_its_loss_scale(train: Train) -> None:
     (output,) = assert_exact(train, "keras fit float16", 1)
     assert any(f"updates={count}" in output for count in range(1, 12))  # some steps overflowed
@@ -103,6 +105,7 @@ def test_workers_stop_after_the_same_step_and_fewer_may_continue(train: Train, l
     assert list(step_lines(alone)) == [f"step={step}" for step in range(7, 13)]
 
 
+@pytest.mark.exhaustive
 def test_another_number_of_devices_continues_at_the_same_batch_and_says_so(train: Train, launcher: Warm) -> None:
     train("keras fit kill:10", 1, -9)
     assert list(step_lines(train("keras fit", 1, step=9, KEEPSTEP_DEVICES="1")[0])) == ["step=10", "step=11", "step=12"]

@@ -48,7 +48,8 @@ def test_the_second_fit_resumes_and_the_job_says_what_may_differ(train: Train, s
     assert StatusPage.open(NodeFiles(shm).status_page(0)).read().has_left_trainer
 
 
-@pytest.mark.parametrize("package", ["keras", pytest.param("tf_keras", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("package", ["keras", "tf_keras"])
+@pytest.mark.exhaustive
 def test_an_undisturbed_fit_draws_the_same_random_numbers(train: Train, package: str) -> None:
     assert train(f"{package} random", KEEPSTEP_CALLBACKS="0") == train(f"{package} random")
 
