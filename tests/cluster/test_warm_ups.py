@@ -31,8 +31,7 @@ def list_leftovers(server: Server) -> list[object]:
 def test_a_free_node_takes_over_without_an_import(tmp_path: Path) -> None:
     with running_for_users(tmp_path, nodes=3, KEEPSTEP_SEPARATE_LAUNCHERS="1") as server:
         server.add_submitter("ann", "*")
-        (server.storage / "jobs").mkdir(exist_ok=True)
-        (server.storage / "jobs").chmod(0o771)  # shared with the server's group, so ranks need another umask
+        server.storage.chmod(0o771)  # shared with the server's group, so ranks need another umask
         script = "import accelerate\n" + (SCRIPTS / "moves.py").read_text()
         job = server.submit({"train.py": script}, checkpoint={"snapshot_every_steps": 1}, secrets={"LOGIN": "not-for-imports"})
         job.wait_step(5, 180)
