@@ -76,7 +76,7 @@ class CopySite:
     is_acknowledged: bool = False  # until then, the job's reports are about the holder before
     obstacle: CopyObstacle | None = None
     shares_machine: bool = False  # with the node that trains, as the local nodes of `keepstep up` do
-    earlier_holder: str | None = None  # id of the node that was withdrawn last; the coordinator may still need its copy
+    withdrawn: tuple[str, ...] = ()  # ids of earlier holders, whose copy the job may need until the new one has a step
     last_state_on: str | None = None  # id of the node with the job's last good state; it stays set after that holder is withdrawn
 
 

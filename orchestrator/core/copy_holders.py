@@ -34,6 +34,7 @@ STEPS_HELD = 2  # each may be as large as the job's own memory
 FULL_PERCENT = 85.0  # no new copy fills a node's memory beyond this
 MOST_COPIES = 16  # on one node; each takes a process and a share of the network
 MOST_FAILED = 3  # nodes that a job shuns as holders; then the cause is probably its own, and each try costs it snapshots
+MOST_WITHDRAWN = 8  # earlier holders that a job remembers
 MOST_SEARCHES = 100  # in one pass
 # A node with such a drawback counts as if it had so many more copies.
 SAME_RACK, CANNOT_TAKE_OVER = 8, 4
@@ -51,7 +52,7 @@ class _Copy:
 
     @property
     def is_last_state(self) -> bool:
-        return self.report is not None and self.report.needs_copy
+        return self.site.holder is not None and self.site.holder.node_id == self.site.last_state_on
 
     @property
     def trains(self) -> bool:
@@ -69,7 +70,8 @@ class _Copy:
     def leave(self, why: str) -> None:
         assert self.site.holder is not None
         self.why_left = f"node {self.site.holder.label} {why}"
-        self.site = replace(self.site, holder=None, is_acknowledged=False, shares_machine=False, earlier_holder=self.site.holder.node_id)
+        withdrawn = (*self.site.withdrawn, self.site.holder.node_id)[-MOST_WITHDRAWN:]
+        self.site = replace(self.site, holder=None, is_acknowledged=False, shares_machine=False, withdrawn=withdrawn)
 
 
 def assign_holders(steps: Mapping[str, JobStep], world: World, placed: Mapping[str, Sequence[str]], now: float) -> dict[str, JobStep]:
@@ -102,10 +104,12 @@ def _find_copy(job: Job, attempt: Attempt, world: World) -> _Copy | None:
     if attempt.state is AttemptState.ENDED or not (site or (report and report.copy_bytes)):
         return None
     copy = _Copy(job, attempt, report, site or CopySite(attempt.number, 0.0))
-    if (last_state_on := _find_last_state(job, copy.site, world)) != copy.site.last_state_on:
+    if (last_state_on := _find_last_state(attempt, copy.site, world)) != copy.site.last_state_on:
         copy.site = replace(copy.site, last_state_on=last_state_on)
     if report is None or not copy.trains:
         return copy if site else None
+    if copy.site.withdrawn and job.has_copy:
+        copy.site = replace(copy.site, withdrawn=())
     memory_gb = math.ceil(10 * (report.copy_bytes / 2**30 + AGENT_GB)) / 10  # rounded, so that it seldom changes
     is_acknowledged = copy.site.holder is not None and report.copy_holder == copy.site.holder
     if not report.copy_bytes:
@@ -115,14 +119,14 @@ def _find_copy(job: Job, attempt: Attempt, world: World) -> _Copy | None:
     return copy
 
 
-def _find_last_state(job: Job, site: CopySite, world: World) -> str | None:
+def _find_last_state(attempt: Attempt, site: CopySite, world: World) -> str | None:
     """Return the id of the holder that has the last good state, also while the attempt ends. A job can only name its own holders."""
-    view = world.groups.get((job.id, job.attempt))
-    if view is None or view.report is None or view.report.nodes is None:
+    view = world.groups.get((attempt.job_id, attempt.number))
+    if view is None or view.report is None or view.report.nodes is None or view.report.version < attempt.report_version:
         return site.last_state_on
     named = view.report.nodes.last_state_on
     holder = site.holder.node_id if site.holder else None
-    return named if named in (holder, site.earlier_holder, site.last_state_on) else None
+    return named if named in (holder, *site.withdrawn, site.last_state_on) else None
 
 
 def _count_unreserved(steps: Mapping[str, JobStep], world: World, placed: Mapping[str, Sequence[str]]) -> dict[str, float]:

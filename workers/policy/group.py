@@ -317,14 +317,15 @@ class Group:
         """Whether the final checkpoint is tried until storage accepts it. A job that should make room trains on instead."""
         if self.end is not None:
             return self.end.will_resume
-        cannot_train = self.stage is Stage.FINISHING or self.outcome is not None or (self.depends_on_holder and not self.roster.vacates)
-        return cannot_train or self.roster.vacate is None
+        if self.stage is Stage.FINISHING or self.outcome is not None:
+            return True
+        return not self.roster.vacates if self.depends_on_holder else self.roster.vacate is None
 
     @property
     def depends_on_holder(self) -> bool:
         """Whether only the copy holder has the job's state: its one node is lost, or the replacement has not fetched the copy yet."""
         roster = self.roster
-        is_replaced = roster.last_trained_size == 1 and len(roster.leaving) == 1
+        is_replaced = roster.last_trained_size == 1 and len(roster.leaving) == 1  # another leaving node would have the state too
         return roster.needs_copy and len(self.spec.nodes) == 1 and (bool(roster.lost) or is_replaced)
 
     def with_roster(self, **changes: Any) -> Group:

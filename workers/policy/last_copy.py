@@ -36,12 +36,14 @@ def save_copy(group: Group, seen: Observation, now: float) -> Turn:
     if not busy(seen):
         if group.roster.lost and _prefers_new_node(group, now):
             return group.go(Stage.REPLACING, now)
-        if not group.roster.lost and (problem := _find_passing_problem(group)):
+        if not group.roster.lost and (problem := _find_transient_problem(group)):
             return _fetch_again(group, now, problem)
+        if group.checkpointing.last_problem is not None and _find_transient_problem(group):
+            return _write_again(group, now)
     last = save_last(group, seen, now)
     if isinstance(last, tuple):
         return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
-    lost = lose_group(group, now, Reason.NODE_LOST, _explain_end(group)).group
+    lost = lose_group(group, now, Reason.NODE_LOST, _explain_end(group, now)).group
     return replace(lost, since=group.since)  # its time to save does not start over
 
 
@@ -52,7 +54,7 @@ def _prefers_new_node(group: Group, now: float) -> bool:
     return group.storage_wait is not None and best_lineup(group, now) is not None
 
 
-def _find_passing_problem(group: Group) -> str | None:
+def _find_transient_problem(group: Group) -> str | None:
     """Return why the holder cannot save its copy, unless it has failed too often."""
     if group.checkpointing.last_tries >= MOST_FAILED_WRITES:
         return None
@@ -60,16 +62,26 @@ def _find_passing_problem(group: Group) -> str | None:
 
 
 def _fetch_again(group: Group, now: float, problem: str) -> Decision:
-    text = f"the holder cannot save the copy either, so the replacement tries to get it again in {REFETCH_S:.0f} s: {problem}"
+    text = f"the holder cannot save the copy either, so the replacement will try to get it again: {problem}"
     group = group.say(now, EventReason.STATE_UNUSABLE, text).go(Stage.STOPPING, now)
     checkpointing = replace(group.checkpointing, last_problem=None)
     group = replace(group, checkpointing=checkpointing, storage_wait=None, not_before=now + REFETCH_S)
     return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
 
 
-def _explain_end(group: Group) -> str:
+def _write_again(group: Group, now: float) -> Turn:
+    if now < group.checkpointing.retry_at:
+        return Decision(group, (), "WaitingForReplacement", now + REPEAT_S)
+    return replace(group, checkpointing=replace(group.checkpointing, last_problem=None))
+
+
+def _explain_end(group: Group, now: float) -> str:
     if not group.roster.lost:
         return "the replacement could not get the job's copy, so a new attempt starts from storage"
-    limit = f"within timeouts.replace_s = {group.spec.timeouts.replace_s:g} s"
-    when = "before the copy of its state had to give way" if group.roster.copy.must_go else limit
+    limit_s = group.spec.timeouts.replace_s
+    when = "yet"
+    if group.roster.copy.must_go:
+        when = "before the copy of its state had to give way"
+    elif now - (group.roster.short_since or now) > limit_s:
+        when = f"within timeouts.replace_s = {limit_s:g} s"
     return f"the job has lost node {group.spec.nodes[0].label}, and no replacement was ready {when}, so it waits for a node"

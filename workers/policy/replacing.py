@@ -162,10 +162,11 @@ def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
         group = amend(group, action=action, action_reason=text, hint="; ".join(filter(None, (incident.hint, *faults))))
     if roster.lost and group.may_hold_state and "://" in group.spec.storage_url.removeprefix("file://"):
         group = group.say(now, EventReason.WORK_SKIPPED, FILES_LOST)
+    with_state = [] if group.depends_on_holder else [place for place in out if place.index not in roster.lost]
     group = group.with_roster(
         spares=tuple(spare for spare in roster.spares if spare.place not in new),
-        leaving=(*roster.leaving, *(place for place in out if place.index not in roster.lost)),
-        retired=(*roster.retired, *(place for place in out if place.index in roster.lost)),
+        leaving=(*roster.leaving, *with_state),
+        retired=(*roster.retired, *(place for place in out if place not in with_state)),
         lost=frozenset(),
         last_trained_size=roster.last_trained_size or len(before),
     )

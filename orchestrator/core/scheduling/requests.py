@@ -98,7 +98,7 @@ def running_request(job: Job, attempt: Attempt, world: World, nodes: Nodes, now:
         nodes=next(count for count in (to_replace, missing, wanted) if count > 0),
         barred=report.shunned | {place.node_id for place in attempt.nodes},
         avoided=job.turn.node_history.avoided | of_other_types,
-        preferred=_prefer_copy_holder(job, world, nodes) if report.needs_copy else frozenset(),
+        preferred=_prefer_copy_holder(job, world, nodes) & {report.last_state_on},
         machines=tuple(place.name for place in attempt.nodes if place.index not in report.gone and place.index not in report.draining),
         longest_run_s=_longest_run_s(job, now),
         claim=job.turn.claim,

@@ -159,6 +159,15 @@ def test_the_last_state_is_where_the_coordinator_says(named: str, recorded: str 
     assert cluster.run(**LOST | {"last_state_on": named}).job.copy_site.last_state_on == recorded
 
 
+def test_a_job_cannot_name_a_holder_whose_successor_has_a_step() -> None:
+    cluster = Cluster(node("a"), node("b", free_cpus=0))
+    cluster.run()
+    cluster.change("a", wish=Wish.DRAINING)
+    for _ in range(3):
+        cluster.run()
+    assert cluster.run(**LOST).job.copy_site.last_state_on is None
+
+
 def test_a_last_state_is_remembered_while_its_job_is_being_suspended() -> None:
     cluster = Cluster(node("a"))
     cluster.run()

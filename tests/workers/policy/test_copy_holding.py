@@ -138,7 +138,22 @@ def test_an_unfetched_copy_outlives_a_few_failed_writes(storage_away: bool, trie
     failed = Failed(SaveCheckpoint(GENERATION, 39, last=True), "cannot write", storage_away=storage_away)
     after = decide(given, AgentSeen(0, status(0)), results=(failed,)).group
     assert (after.stage is Stage.STOPPING and after.outcome is None) is stays
-    assert any("tries to get it again" in event.message and "cannot write" in event.message for event in after.events) is stays
+    assert any("try to get it again" in event.message and "cannot write" in event.message for event in after.events) is stays
+
+
+@pytest.mark.parametrize(("tries", "tries_again"), [(0, True), (5, False)])
+def test_a_holder_writes_again_while_no_node_comes(tries: int, tries_again: bool) -> None:
+    given = replace(STOPPED, stage=Stage.SAVING, checkpointing=replace(STOPPED.checkpointing, last_tries=tries))
+    failed = Failed(SaveCheckpoint(GENERATION, 39, last=True), "cannot write")
+    waiting = decide(given.with_roster(leaving=(PLACE,)), LOST, results=(failed,)).group
+    later = decide_group(waiting, look(LOST, others=(AgentSeen(1, status(1, copy=CopyStatus(39))),)), NOW + 100).group
+    assert (waiting.outcome, later.checkpointing.last_problem is None) == (None, tries_again)
+
+
+def test_a_second_replacement_still_depends_on_the_holder() -> None:
+    given = replace(REPLACED, stage=Stage.REPLACING).with_roster(draining=frozenset({0}), spares=(Spare(NodePlace(2, "n2"), None),))
+    after = decide_group(given, look(status(0), others=(AgentSeen(2, status(2)), holder())), NOW).group
+    assert (after.spec.lineup, after.depends_on_holder) == ((2,), True)
 
 
 def test_a_job_that_must_make_room_saves_its_copy_when_the_replacement_is_lost_too() -> None:
