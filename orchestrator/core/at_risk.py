@@ -53,11 +53,15 @@ def describe_copy(job: Job) -> str | None:
     if job.spec.trial or at_risk(job) is None or (report is not None and report.level is not ProtectionLevel.SNAPSHOTS):
         return None
     if site is None:
-        return "none yet. A job asks for one after 20 s of training with snapshots" if job.spec.resources.nodes == 1 else None
+        return (
+            "none yet. A job asks for one after 20 s of training with snapshots, and again on a new node"
+            if job.spec.resources.nodes == 1
+            else None
+        )
     if site.holder is None:
         return f"none. {explain_missing_copy(job, site)}"
     if not job.has_copy:
-        return f"on its way to node {site.holder.label}. If it does not arrive, check the network between the nodes"
+        return f"on its way to node {site.holder.label}. If that takes minutes, check the network between the nodes"
     caveat = ". Both nodes are on one machine. If that fails, only checkpoints survive" if site.shares_machine else ""
     return f"on node {site.holder.label}, in {site.memory_gb:g} GiB of spare memory{caveat}"
 

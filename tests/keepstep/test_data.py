@@ -138,6 +138,7 @@ def loaded(workers: int, skip: int, ranks: int = 1) -> list[list[tuple[int, floa
         data = Batches(22, 6, seed=2, rank=rank, world_size=ranks)
         data.load_state_dict(data.state_dict() | {"sample": 6 * skip})
         loader = data.loader(Numbers(22), num_workers=workers, collate_fn=list)
+        assert len(loader.dataset) == 22
         found.append([pair for batch in loader for pair in batch])
         assert data.epoch == 1
     return found

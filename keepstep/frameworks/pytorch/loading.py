@@ -42,6 +42,7 @@ class Loader:
             )
         if len(dataset) != position.length:
             raise ValueError(f"data.loader: the dataset has {len(dataset)} samples, but Batches has {position.length}")
+        self.dataset = dataset  # as in a DataLoader
         self._position = position
         seeded = _Seeded(dataset, position.seed) if options.get("num_workers") else _Plain(dataset)
         self._loader = DataLoader(seeded, batch_sampler=_BatchSampler(position), generator=torch.Generator().manual_seed(0), **options)
