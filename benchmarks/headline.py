@@ -1,6 +1,6 @@
 """Measure the headline table of docs/benchmarks.md, with all peers in one run, and draw its chart.
 
-``python benchmarks/headline.py [--only trl idle] [--rounds 5] [--output build/benchmarks]``. Allow an hour or more on two cores. It
+``python benchmarks/headline.py [--only trl idle] [--rounds 5] [--output build/benchmarks]``. Allow two hours on two slow cores. It
 needs DeepSpeed and TRL, and has run with 24 GiB. It writes ``samples.json``, ``table.md`` and ``chart.svg``.
 
 With ``--only``, the other parts keep their samples from the last run.
