@@ -53,11 +53,8 @@ def describe_copy(job: Job) -> str | None:
     if job.spec.trial or at_risk(job) is None or (report is not None and report.level is not ProtectionLevel.SNAPSHOTS):
         return None
     if site is None:
-        return (
-            "none yet. A job asks for one after 20 s of training with snapshots, and again on a new node"
-            if job.spec.resources.nodes == 1
-            else None
-        )
+        not_yet = "none yet. A job asks for one after 20 s of training with snapshots, and again on a new node"
+        return not_yet if job.spec.resources.nodes == 1 else None
     if site.holder is None:
         return f"none. {explain_missing_copy(job, site)}"
     if not job.has_copy:
