@@ -21,7 +21,8 @@ from typing import Any, NoReturn
 
 from keepstep.compat import call_after_fork
 from keepstep.frameworks.arrays import is_a
-from keepstep.frameworks.registry import Adapter, Serves, adapter_of, framework_of
+from keepstep.frameworks.base import Adapter
+from keepstep.frameworks.registry import adapter_of, framework_of
 from keepstep.frameworks.versions import untested_libraries
 from keepstep.position.sources import PREPARED, position_of
 from keepstep.protocol.node_files import NodeFiles
@@ -191,8 +192,10 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool, adapter:
         environment = replace(environment, strategy=strategy)
     adapter = adapter or adapter_of(framework or environment.framework, environment.strategy)
     _warn_about_versions(environment)  # before the first call that such a version may break
-    if serves(environment.role) and issubclass(adapter, Serves):
-        _serve(adapter, environment)
+    if serves(environment.role):
+        server = adapter.serve(environment)  # it runs as long as this reference exists
+        if server is not None:
+            _serve(environment)
     if environment.trial:
         from keepstep.trial_run import TrialRun  # it imports this module
 
@@ -219,10 +222,9 @@ def _forget_in_child() -> None:
     _started = None  # so that ``start`` in a child explains why it is refused
 
 
-def _serve(adapter: type[Serves], environment: RankConfig) -> NoReturn:
+def _serve(environment: RankConfig) -> NoReturn:
     """Serve the training ranks until KeepStep ends this process."""
     assert environment.shm is not None
-    _server = adapter.serve(environment)
     board = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank))
     board.attach()
     board.phase(RankPhase.SERVE)

@@ -6,8 +6,8 @@ import os
 import signal
 from typing import Any
 
+from keepstep.frameworks.base import Adapter
 from keepstep.frameworks.plain import replaces
-from keepstep.frameworks.registry import Adapter
 from keepstep.frameworks.trials import fp32_problem, prepare_comparison, switches
 from keepstep.position.sources import PREFETCHING
 from keepstep.protocol.rank_config import RankConfig

@@ -12,32 +12,26 @@ import sys
 from collections import Counter, deque
 from collections.abc import Collection
 from numbers import Real
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from keepstep.frameworks.arrays import is_a
+from keepstep.frameworks.base import Adapter
 from keepstep.frameworks.in_place import filled, is_tree
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.rank.agreement import Store
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.saved_arrays import loaded
 from keepstep.snapshot.sequences import Convert, pack_sequences, unchanged, unpack_sequences
 from keepstep.snapshot.tree import StateError, is_torch
 
-if TYPE_CHECKING:
-    from keepstep.verification.selection import Selection
 
-
-class Plain:
+class Plain(Adapter):
     """The adapter for code without a known framework. ``device`` and ``strategy`` are None."""
 
-    device: Any = None
-    strategy: Any = None
-    store: Store | None = None
     to_node: Convert = staticmethod(unchanged)  # for the arrays of a subclass's framework
     from_node: Convert = staticmethod(unchanged)
 
     @classmethod
-    def join(cls, _: RankConfig) -> Plain:
+    def join(cls, environment: RankConfig) -> Plain:
         return cls()
 
     def begin(self, parts: dict[str, Any]) -> None:
@@ -61,20 +55,6 @@ class Plain:
         """Reseed the random generators ``names`` (global ones or parts) for ``rank``, so that a new rank differs from the saved ones."""
         derive_random(names, rank)
         derive_generators(names, parts, rank)
-
-    def ranks_may_drift(self, parts: dict[str, Any]) -> bool:
-        """Return whether ranks may be several steps apart. We cannot know that here."""
-        return False
-
-    def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
-        """Return what each part must contain before its saved state fits. Plain parts have no such needs."""
-        return {}
-
-    def choose_samples(self, name: str, part: Any) -> Selection | None:
-        return None
-
-    def close(self) -> None:
-        """Do nothing, because nothing is open."""
 
 
 def capture_part(part: Any, convert: Convert = unchanged) -> Any:

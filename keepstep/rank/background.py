@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from keepstep.frameworks.registry import Adapter, Updates
+from keepstep.frameworks.base import Adapter
 from keepstep.protocol.rank_config import background_bytes
 from keepstep.rank.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.reasons import COPIES_BLOCK
@@ -35,7 +35,7 @@ class Background:
     """The ``Gate`` of one stage. ``is_large``: its state is worth a copy in the background. ``problem`` says why copies block anyway."""
 
     def __init__(self, framework: Adapter) -> None:
-        self._updates = framework if isinstance(framework, Updates) else None
+        self._framework = framework
         self._threshold = background_bytes()
         self.is_large = False
         self.problem: str | None = None
@@ -59,9 +59,9 @@ class Background:
         if os.getpid() != self._process:  # a fork has neither the thread nor the gate
             return None
         self._examine(counts=False)
-        if self._updates is None or self._threshold is None or self.problem or self._sized_for == shape_changes:
+        if self._threshold is None or self.problem or self._sized_for == shape_changes:
             return None
-        owned = self._updates.steady(parts)
+        owned = self._framework.steady(parts)
         self.is_large = self.is_large or (owned is not None and sum(tensor.nbytes for tensor in owned.tensors) >= self._threshold)
         self._sized_for = None if self.is_large else shape_changes
         blocks, self._blocks_once = self._blocks_once, False
@@ -73,8 +73,7 @@ class Background:
             self._split = Split(draft.arrays, draft.specs, owned)
         if not self._split.is_most:
             return False
-        assert self._updates is not None
-        self._hooks = self._hooks or self._updates.announce(self)
+        self._hooks = self._hooks or self._framework.announce(self)
         if self._hooks is None:
             return False
         self._follow_updates(draft.devices)

@@ -13,7 +13,7 @@ from typing import Any
 
 from keepstep.data import Batches
 from keepstep.frameworks.arrays import is_a
-from keepstep.frameworks.registry import Adapter, Measures
+from keepstep.frameworks.base import Adapter
 from keepstep.patches.pytorch import BATCH_SIZES
 from keepstep.protocol.trial_facts import TrialFacts, to_line
 from keepstep.snapshot.frozen import Frozen
@@ -59,7 +59,7 @@ class Facts:
             _log(to_line(self._known))
 
     def _gradient_bytes(self) -> int | None:
-        return self._framework.gradient_bytes(self._parts()) if isinstance(self._framework, Measures) else None
+        return self._framework.gradient_bytes(self._parts())
 
     def _follow_sources(self) -> None:
         if module := sys.modules.get("torch.utils.data.dataloader"):

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from keepstep.frameworks.registry import DeviceQueue, LateValue
+from keepstep.frameworks.base import DeviceQueue, LateValue
 from keepstep.protocol.status_page import StatusPage, metrics_fit, unix_time
 from keepstep.rank.metric_buffer import MetricBuffer
 

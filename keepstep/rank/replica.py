@@ -8,7 +8,7 @@ import os
 import time
 from typing import Any
 
-from keepstep.frameworks.registry import Adapter
+from keepstep.frameworks.base import Adapter
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig

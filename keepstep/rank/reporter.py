@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from keepstep.frameworks.registry import Adapter, DeviceQueue, ProfilesCollectives, Queues
+from keepstep.frameworks.base import Adapter, DeviceQueue
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import RankConfig
@@ -46,7 +46,7 @@ class Reporter:
             warn = partial(self.warn, EventReason.RECORD_INCOMPLETE)
             has_curves = place.rank in (0, place.world_size - 1)  # in a pipeline, the last rank has the loss
             history = MetricBuffer(shm, place.generation, warn, job_steps > 0, place.rank > 0) if has_curves else None
-            self.queue = framework.queue if isinstance(framework, Queues) else None
+            self.queue = framework.queue
             self.metrics = Metrics(self.board, history, self.queue)
             self.tracer = Tracer(framework, self.board, NodeFiles(shm).trace(place.rank))
             if self._environment.trial:
@@ -64,7 +64,7 @@ class Reporter:
     def first_step(self, framework: Adapter) -> None:
         """Note that a rank that trains alone on one device waits for no other."""
         is_alone = self._environment.place.world_size == 1 and self._environment.role is None
-        if is_alone and not (isinstance(framework, ProfilesCollectives) and framework.communicates()):
+        if is_alone and not framework.communicates():
             STOPWATCH.add(COMMUNICATION, 0.0)
 
     def restored(self, elastic: bool) -> None:

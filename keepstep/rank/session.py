@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from keepstep.compat import call_after_fork
-from keepstep.frameworks.registry import Adapter, HoldsParts, Wraps
+from keepstep.frameworks.base import Adapter
 from keepstep.frameworks.trackers.flushing import FLUSHERS, flush_trackers
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES
@@ -77,7 +77,7 @@ class Session:
         if self.reporter.board and stage.elastic and (problem := indivisible(stage.parts)):
             self.warn(EventReason.RESIZE_REFUSED, "", KEEPS_SIZE.format(problem=problem))
             stage.elastic = False
-        if self.reporter.board and stage.elastic and isinstance(self.framework, Wraps) and (problem := self.framework.fixed_size()):
+        if self.reporter.board and stage.elastic and (problem := self.framework.fixed_size()):
             self.warn(EventReason.RESIZE_REFUSED, "", FIXED_SHARDS.format(problem=problem))
             stage.elastic = False
         if not self.stages.is_replayed:
@@ -150,8 +150,7 @@ class Session:
         if self.stage.restored:
             self.end_stage()
             self.reporter.set_phase(RankPhase.EVAL)  # the script cannot announce its evaluation
-        if isinstance(self.framework, HoldsParts):
-            self.framework.release_parts()
+        self.framework.release_parts()
 
     def leave_trainer(self) -> None:
         """Raises SystemExit if SIGTERM came too late for the trainer's loop."""

@@ -11,13 +11,14 @@ from pathlib import Path
 from threading import get_ident, main_thread
 from typing import Any
 
-from keepstep.frameworks.registry import Adapter, Traces
+from keepstep.frameworks.base import Adapter
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.stopwatch import BETWEEN_STEPS, STOPWATCH
 
 STEPS = 5
 RESULT = "result"  # JSON: [traced steps, problem or null]
+NO_PROFILER = "the script uses no framework with a profiler. KeepStep can profile PyTorch, TensorFlow and JAX"
 
 
 class Tracer:
@@ -53,15 +54,21 @@ class Tracer:
             if self._steps is not None:
                 self._profiler.close()
                 self._answer(None)
-            elif isinstance(self._framework, Traces):
-                self._profiler.enter_context(self._framework.trace(self._folder, self._end))
-                self._steps, self._thread = 0, get_ident()
             else:
-                self._answer("the script uses no framework with a profiler. KeepStep can profile PyTorch, TensorFlow and JAX")
+                self._start_profiler()
         except Exception as error:
             self._answer(f"the profiler failed with {type(error).__name__}: {error}")
         finally:
             self._board.phase(RankPhase.STEP)
+
+    def _start_profiler(self) -> None:
+        profiler = self._framework.trace(self._folder, self._end)
+        if profiler is None:
+            self._answer(NO_PROFILER)
+            return
+        self._profiler.enter_context(profiler)
+        self._steps = 0
+        self._thread = get_ident()
 
     def _answer(self, problem: str | None) -> None:
         with contextlib.suppress(OSError):

@@ -14,8 +14,8 @@ from pathlib import Path
 from threading import get_ident
 from typing import Any
 
+from keepstep.frameworks.base import Adapter
 from keepstep.frameworks.exposed import exposed_share
-from keepstep.frameworks.registry import Adapter, ProfilesCollectives
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase
@@ -42,7 +42,7 @@ class TrialTracer(Tracer):
         super().__init__(framework, board, NodeFiles(environment.shm).trace(place.rank))
         self._facts = Facts(framework, place.world_size, parts) if place.rank == 0 else None
         measures_speed = not (trial.fingerprints or trial.pauses or environment.role) and trial.last_step - job_steps >= SHORTEST_TRIAL
-        self._profiles = framework if measures_speed and isinstance(framework, ProfilesCollectives) else None
+        self._wants_profile = measures_speed
         self._finished = 0
         self._recording, self._mark = contextlib.ExitStack(), contextlib.ExitStack()
         self._trace: tempfile.TemporaryDirectory[str] | None = None  # while the profiler runs
@@ -59,9 +59,9 @@ class TrialTracer(Tracer):
     def step_finished(self) -> None:
         if self._facts:
             self._facts.step_finished()
-        if self._profiles and self._finished <= LAST:
+        if self._wants_profile and self._finished <= LAST:
             self._guarded(self._advance)
-        if self._profiles and self._finished <= LAST:
+        if self._wants_profile and self._finished <= LAST:
             STOPWATCH.leave_out_step()
         else:  # only one profiler can run, so `keepstep profile` waits for ours
             super().step_finished()
@@ -75,19 +75,19 @@ class TrialTracer(Tracer):
         if self._trace:
             self._guarded(self._evaluate)
 
-    def _advance(self, profiles: ProfilesCollectives) -> None:
-        if self._finished == 1 and not profiles.communicates():
-            self._profiles = None
-        elif self._finished == 1 and profiles.may_profile:
+    def _advance(self) -> None:
+        if self._finished == 1 and not self._framework.communicates():
+            self._wants_profile = False
+        elif self._finished == 1 and self._framework.may_profile:
             self._trace, self._thread = tempfile.TemporaryDirectory(prefix="keepstep-", ignore_cleanup_errors=True), get_ident()
             with self._announced():
-                self._recording.enter_context(profiles.trace_operations(Path(self._trace.name), self._end))
+                self._recording.enter_context(self._framework.trace_operations(Path(self._trace.name), self._end))
         elif self._trace and self._finished == LAST:
-            self._evaluate(profiles)
+            self._evaluate()
         elif self._trace and self._finished + 1 >= FIRST:
-            self._mark.enter_context(profiles.step_mark())
+            self._mark.enter_context(self._framework.step_mark())
 
-    def _evaluate(self, profiles: ProfilesCollectives) -> None:
+    def _evaluate(self) -> None:
         trace, self._trace = self._trace, None
         assert trace is not None
         with self._announced(), trace as folder:
@@ -95,12 +95,11 @@ class TrialTracer(Tracer):
             self._mark.close()  # after the profiler, so that an unfinished step does not count
             if self._finished - FIRST + 1 >= FEWEST_PROFILED:
                 (file,) = Path(folder).rglob("*.xplane.pb")
-                self._share = exposed_share(profiles.events(file))
+                self._share = exposed_share(self._framework.events(file))
 
-    def _guarded(self, action: Callable[[ProfilesCollectives], None]) -> None:
-        assert self._profiles is not None
+    def _guarded(self, action: Callable[[], None]) -> None:
         try:
-            action(self._profiles)
+            action()
         except Exception as error:
             self._trace = None
             with contextlib.suppress(Exception):

@@ -7,11 +7,11 @@ from functools import partial
 from types import MethodType
 from typing import Any
 
+from keepstep.frameworks.base import Adapter, StepListener
 from keepstep.frameworks.in_place import Originals
 from keepstep.frameworks.model_files import SOURCES, Move, location
 from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.frameworks.plain import refill, replaces
-from keepstep.frameworks.registry import Adapter, Asynchronous, Reapplies, StepListener, Tunes, Wraps
 from keepstep.frameworks.settings import Settings
 from keepstep.position.epoch_ends import EpochEnds
 from keepstep.position.sources import PREFETCHING, Feeds
@@ -54,8 +54,6 @@ class Stage:
 
     def __init__(self, framework: Adapter, stages: Stages, reporter: Reporter, job_steps: int) -> None:
         self._framework, self._stages, self._warn = framework, stages, reporter.warn
-        self._wait = framework.wait_for_step if isinstance(framework, Asynchronous) else None
-        self._wraps = framework if isinstance(framework, Wraps) else None
         self.window_steps = 0  # of an open accumulation window that cannot be saved
         self.job_steps = job_steps
         self.steps_elsewhere: int | None = None  # of the other stages; None until this one begins
@@ -102,7 +100,7 @@ class Stage:
     def begin(self, parts: dict[str, Any]) -> None:
         """Note the parts as the script has built them."""
         self._framework.begin(parts)
-        self.settings = self._framework.settings(parts) if isinstance(self._framework, Tunes) else Settings(parts)
+        self.settings = self._framework.settings(parts)
 
     def load(self, given: dict[str, Any], elastic: bool, rank: int) -> SavedStage | None:
         """Load the saved state into the parts, and return it if there is one. Raises StateError."""
@@ -164,7 +162,8 @@ class Stage:
     def take_parts(self, values: dict[str, Any]) -> dict[str, Any]:
         """Remove the new parts from the arguments of ``run.step``. Return them once the framework has computed the step."""
         fresh = {name: values.pop(name) for name, part in self.parts.items() if name in values and replaces(values[name], part)}
-        if self._wait and (warning := self._wait(self.parts | fresh, fresh)):
+        warning = self._framework.wait_for_step(self.parts | fresh, fresh)
+        if warning:
             reason, text = warning
             self._warn(reason, text, text)
         return fresh
@@ -217,10 +216,10 @@ class Stage:
             part.step_finished()
         self.weights.step_finished()
         self.epoch_ends.step_finished()
-        self.window_steps = self.window_steps + 1 if self._parts and self._wraps and self._wraps.hides_gradients(self._parts) else 0
+        self.window_steps = self.window_steps + 1 if self._parts and self._framework.hides_gradients(self._parts) else 0
         if self.window_steps == LONGEST_WINDOW:
             self._warn(EventReason.STATE_NOT_SAVED, "window", NEVER_CLOSES)
-        for text in self._wraps.lost_changes() if self._wraps else ():
+        for text in self._framework.lost_changes():
             self._warn(EventReason.STATE_NOT_SAVED, text, text)
         if self.watch:
             self.watch.step_finished(self.steps)
@@ -262,7 +261,7 @@ class Stage:
 
     def reapply(self) -> None:
         """Restore a Keras job's state again, before its first step."""
-        if isinstance(self._framework, Reapplies):
+        if self._framework.can_reapply:
             with restrict_pickle(SOURCES.is_imported):
                 self._framework.reapply(self.parts)
                 self.settings.merge(self.parts)

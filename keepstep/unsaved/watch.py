@@ -9,10 +9,10 @@ from __future__ import annotations
 import sys
 import time
 import weakref
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from typing import Any
 
-from keepstep.frameworks.registry import Adapter, ListsSaved, WatchesOptimizers
+from keepstep.frameworks.base import Adapter
 from keepstep.rank.user_code import find_calls
 from keepstep.unsaved import advice
 from keepstep.unsaved.rule import Look, Mark, Trees, mark_of
@@ -38,14 +38,13 @@ class Watch:
         self._looked, self._looked_at, self._next = 0, 0.0, 0
         self._first = step + (2 if step else 1)  # a restart's first step has no time to lose
         self._optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # with the first step that each trained
-        self._stepped: Callable[[], Iterable[Any]] = framework.stepped_optimizers if isinstance(framework, WatchesOptimizers) else tuple
         self._new_optimizer, self._extra_looks = False, EXTRA_LOOKS
         self._warned: set[str] = set()
 
     def step_finished(self, step: int) -> None:
         if step == self._start + 1:  # its optimizers include those of a loop before this stage
             return
-        for optimizer in self._stepped():
+        for optimizer in self._framework.stepped_optimizers():
             if optimizer not in self._optimizers:
                 self._optimizers[optimizer] = step
                 if self._extra_looks and not self._new_optimizer:
@@ -80,10 +79,12 @@ class Watch:
         walk.parts(parts, self.owners or ())
         walk.variables(variables)
         seen = {id(found.value) for found in walk.found}
-        hidden = [one for one in self._stepped() if id(one) not in seen and self._optimizers.get(one, step) <= self._looked]
+        hidden = [
+            one for one in self._framework.stepped_optimizers() if id(one) not in seen and self._optimizers.get(one, step) <= self._looked
+        ]
         walk.variables((type(one).__name__, one) for one in hidden)
         self._next = self._start + (step - self._start) * (2 if len(walk) < LARGE else 16) if self._looked else 0
-        listed = self._framework.saved_variables(parts) if isinstance(self._framework, ListsSaved) else ()
+        listed = self._framework.saved_variables(parts)
         look = Look(self._script, walk, parts, trees, {id(variable) for variable in listed}, self._in_place)
         before, self._marks, lost = self._marks, {}, []
         for found in look.candidates():

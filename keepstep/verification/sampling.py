@@ -8,8 +8,7 @@ from typing import Any
 
 from keepstep.frameworks.arrays import is_a, is_jax, is_number, local
 from keepstep.snapshot.copying import host_bytes
-from keepstep.verification.selection import Leaves
-from keepstep.verification.sketch import Reading, Sample, pack_sample
+from keepstep.verification.sketch import Leaves, Reading, Sample, pack_sample
 
 RUNS, RUN_LENGTH = 32, 8  # neighbors share a cache line
 ELEMENTS = RUNS * RUN_LENGTH  # of an array

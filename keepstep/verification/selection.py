@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, TypeVar
 
 from keepstep.frameworks.arrays import is_array, is_number
 from keepstep.frameworks.plain import state_of
-from keepstep.verification.sketch import Kind
+from keepstep.verification.sketch import Kind, Leaves
 
-Leaves = Iterable[tuple[str, Kind, Any]]  # the path within a part, and a number or a live array
-Selection = Callable[[Any], Leaves]  # takes the part as it is now, and holds none of its arrays
 _Item = TypeVar("_Item")
 
 MAJOR_ARRAYS, MINOR_ARRAYS, NUMBERS = 4, 2, 8  # of a part

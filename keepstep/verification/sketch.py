@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import struct
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -29,6 +30,8 @@ class Reading(NamedTuple):
     epsilon: float = 0.0
 
 
+Leaves = Iterable[tuple[str, Kind, Any]]  # the path within a part, and a number or a live array
+Selection = Callable[[Any], Leaves]  # takes the part as it is now, and holds none of its arrays
 Sample = dict[str, Reading]  # by path, which starts with the name of a part
 
 

@@ -18,7 +18,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from keepstep.frameworks.arrays import is_a, is_number
-from keepstep.frameworks.registry import Adapter, WatchesOptimizers
+from keepstep.frameworks.base import Adapter
 from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import RankConfig
@@ -40,8 +40,8 @@ from keepstep.reasons import EventReason
 from keepstep.snapshot.own_state import OwnState
 from keepstep.verification.nan_watch import NanWatch
 from keepstep.verification.sampling import LateSample
-from keepstep.verification.selection import Leaves, Selection, select_from_state
-from keepstep.verification.sketch import Kind, has_trained, unpack_sample
+from keepstep.verification.selection import select_from_state
+from keepstep.verification.sketch import Kind, Leaves, Selection, has_trained, unpack_sample
 
 if TYPE_CHECKING:
     from keepstep.stages.stage import Stage
@@ -268,7 +268,7 @@ class Verifier:
 
         step = sketch.header.step
         self._expected = None
-        updates = self._framework.count_device_updates() if isinstance(self._framework, WatchesOptimizers) else 1
+        updates = self._framework.count_device_updates()
         try:
             before, rest = unpack_sample(sketch.body)
             verification, detail, _ = compare_step(before, unpack_sample(rest)[0], repeated.wait(), updates)

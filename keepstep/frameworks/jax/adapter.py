@@ -33,8 +33,8 @@ from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.saved_arrays import loaded
 from keepstep.snapshot.sequences import DEQUE, LONG_LIST, pack_sequences, unpack_sequences
 from keepstep.snapshot.tree import MAPPINGS, StateError, are_scalars, flatten
-from keepstep.verification.selection import MAJOR_ARRAYS, Leaves, Selection, choose_arrays, select_from_state
-from keepstep.verification.sketch import Kind
+from keepstep.verification.selection import MAJOR_ARRAYS, choose_arrays, select_from_state
+from keepstep.verification.sketch import Kind, Leaves, Selection
 
 STALE = (
     "The arrays of {names} are still those passed to run.restore, so a restart would lose their updates. "

@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from keepstep.frameworks.arrays import is_a
+from keepstep.frameworks.base import Adapter, Gate
 from keepstep.frameworks.in_place import is_tree
 from keepstep.frameworks.plain import (
     capture_part,
@@ -64,7 +65,6 @@ from keepstep.frameworks.pytorch.timing import Timing
 from keepstep.frameworks.pytorch.unsharded import reshard, reshard_at_each_step
 from keepstep.frameworks.pytorch.updates import announce_updates
 from keepstep.frameworks.pytorch.wrapping import ddp_modules, is_engine, scaler_of, uncompiled, unwrap
-from keepstep.frameworks.registry import Gate
 from keepstep.patches.pytorch import BACKGROUND_COPIES, DEFAULT_STORE, FLIGHT_RECORDER, MODULES, TENSORS, TIMEOUTS
 from keepstep.position.sources import begin_restored_epoch
 from keepstep.protocol.rank_config import RankConfig
@@ -76,7 +76,7 @@ from keepstep.snapshot.shards import ENGINE
 from keepstep.snapshot.steady import Owned
 from keepstep.snapshot.tree import StateError
 from keepstep.snapshot.writer import RankPosition
-from keepstep.verification.selection import Selection
+from keepstep.verification.sketch import Selection
 
 LOCAL_SGD = "torch.distributed.optim.PostLocalSGDOptimizer"  # its replicas differ on purpose
 SCALER = "keepstep:scaler"  # in the state of an optimizer from accelerate
@@ -89,10 +89,8 @@ def check_torch() -> None:
     DEFAULT_STORE.check(distributed=dist)
 
 
-class Torch:
+class Torch(Adapter):
     """The adapter for PyTorch. ``device`` is the rank's GPU, or else the CPU. ``strategy`` is None."""
-
-    strategy: Any = None
 
     def __init__(self, place: RankPosition, launched: bool) -> None:
         check_torch()

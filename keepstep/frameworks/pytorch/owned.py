@@ -30,7 +30,7 @@ class Ownership:
         self._aliased: frozenset[int] = frozenset()
 
     def find(self, parameters: Iterable[torch.Tensor], parts: dict[str, Any], of_engines: Sequence[torch.Tensor] = ()) -> Owned | None:
-        """See ``Updates.steady``. Only DeepSpeed has aliases of the tensors ``of_engines``, and ``updates`` announces its writes."""
+        """See ``Adapter.steady``. Only DeepSpeed has aliases of the tensors ``of_engines``, and ``updates`` announces its writes."""
         optimizers = [part.optim if is_zero(part) else part for part in parts.values() if isinstance(part, Optimizer)]
         if not (optimizers or of_engines):
             return None

@@ -12,8 +12,8 @@ from torch.nn.parameter import is_lazy
 from keepstep.frameworks.arrays import is_number, size
 from keepstep.frameworks.pytorch.engine import Engine
 from keepstep.frameworks.pytorch.wrapping import unwrap
-from keepstep.verification.selection import MAJOR_ARRAYS, MINOR_ARRAYS, NUMBERS, Leaves, Selection, choose_arrays, spread
-from keepstep.verification.sketch import Kind
+from keepstep.verification.selection import MAJOR_ARRAYS, MINOR_ARRAYS, NUMBERS, choose_arrays, spread
+from keepstep.verification.sketch import Kind, Leaves, Selection
 
 
 def choose_from_module(module: torch.nn.Module) -> Selection:

@@ -12,14 +12,14 @@ import torch
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
+from keepstep.frameworks.base import Gate
 from keepstep.frameworks.pytorch.flat import is_flattened
-from keepstep.frameworks.registry import Gate
 from keepstep.patches.deepspeed import ENGINE_UPDATES
 from keepstep.patches.pytorch import BACKGROUND_COPIES
 
 
 def announce_updates(gate: Gate) -> contextlib.ExitStack | None:
-    """See ``Updates.announce``."""
+    """See ``Adapter.announce``."""
     with contextlib.ExitStack() as hooks:
         BACKGROUND_COPIES.attempt(lambda: [hooks.enter_context(hook) for hook in _install_hooks(gate)])
         return hooks.pop_all() if BACKGROUND_COPIES.is_on else None

@@ -20,6 +20,7 @@ import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops as resources
 
 from keepstep.accelerators.presence import require_gpus
+from keepstep.frameworks.base import Adapter
 from keepstep.frameworks.exposed import STEP_MARK, Event
 from keepstep.frameworks.plain import capture_part, derive_generators, derive_random, load_into, random_state, refuse, set_random_state
 from keepstep.frameworks.profilers import stopping_before
@@ -29,13 +30,12 @@ from keepstep.frameworks.tensorflow.keras_variables import replicas_of, spread, 
 from keepstep.frameworks.tensorflow.multi_worker import join_workers
 from keepstep.patches.tensorflow import MODULES, PROFILER, UNEVEN_BATCHES
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.rank.agreement import Store
 from keepstep.rank.store import open_store
 from keepstep.snapshot.own_state import OwnState
 from keepstep.snapshot.saved_arrays import loaded
 from keepstep.snapshot.tree import StateError
-from keepstep.verification.selection import Selection, choose_arrays
-from keepstep.verification.sketch import Kind
+from keepstep.verification.selection import choose_arrays
+from keepstep.verification.sketch import Kind, Selection
 
 MULTI_WORKER = "multi_worker_mirrored"
 OPTIMIZER = "optimizer#"  # starts the paths of an optimizer's variables
@@ -43,11 +43,10 @@ OTHER_DEVICES = "Resuming the state of {before} devices with {now}. They take th
 _UNLISTED = (keras.Layer, keras.Metric, keras.Variable, keras.random.SeedGenerator, tf.random.Generator)  # by tf.Module.variables
 
 
-class TensorFlow:
+class TensorFlow(Adapter):
     """The adapter for TensorFlow. ``strategy`` is a MirroredStrategy or a MultiWorkerMirroredStrategy."""
 
-    device: Any = None
-    store: Store | None = None
+    can_reapply = True
     may_profile = True
     is_unasked = False  # KeepStep has added its callback itself, so the model may be unbuilt
     awaits_variables = False  # such a model gets its saved values only after a batch has created all variables
@@ -152,10 +151,6 @@ class TensorFlow:
         derive_random(names, rank)
         derive_generators(names, parts, rank)
 
-    def ranks_may_drift(self, parts: dict[str, Any]) -> bool:
-        """Return False: replicas always run in step."""
-        return False
-
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
         """Return what each part must contain before its saved state fits. An optimizer depends on the number of trainable variables."""
         found: dict[str, dict[str, Any]] = {}
@@ -196,9 +191,6 @@ class TensorFlow:
 
     def events(self, file: Path) -> Iterator[Event]:
         return measuring.events(file)
-
-    def close(self) -> None:
-        """Do nothing, because nothing is open."""
 
     def _assign(self, name: str, part: Any, state: dict[str, Any]) -> None:
         """Restore the variables. Raises StateError if they differ from the saved ones, but restores the model's weights first."""

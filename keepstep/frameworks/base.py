@@ -1,0 +1,264 @@
+"""The base class of the frameworks' adapters, and the types in its methods."""
+
+# ruff: noqa: B027 (empty methods are defaults)
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
+
+from keepstep.frameworks.settings import Settings
+
+if TYPE_CHECKING:
+    from keepstep.frameworks.exposed import Event
+    from keepstep.protocol.rank_config import RankConfig
+    from keepstep.rank.agreement import Store
+    from keepstep.reasons import EventReason
+    from keepstep.snapshot.own_state import OwnState
+    from keepstep.snapshot.steady import Owned
+    from keepstep.verification.sketch import Selection
+
+
+class Adapter(ABC):
+    """What ``keepstep.Run`` needs from a framework.
+
+    A subclass implements the abstract methods. The defaults of the others suit a framework that
+    lacks the feature. ``parts`` are the objects that the script named in ``run.restore``.
+    """
+
+    device: Any = None  # becomes ``run.device``
+    strategy: Any = None  # becomes ``run.strategy``
+    store: Store | None = None  # where ranks agree on snapshots; None: each rank decides alone
+    queue: DeviceQueue | None = None  # set it if the host runs ahead of its device
+    can_reapply = False  # it implements ``reapply``
+    may_profile = False  # a trial may call ``trace_operations`` in this rank
+
+    # -- the group of ranks
+
+    @classmethod
+    @abstractmethod
+    def join(cls, environment: RankConfig) -> Adapter:
+        """Join the group of ranks, and return the adapter. ``keepstep.start`` calls it.
+
+        With more than one rank, MASTER_ADDR and MASTER_PORT say where rank 0 meets the others.
+        """
+
+    @classmethod
+    def serve(cls, environment: RankConfig) -> object | None:
+        """Start a server in other threads, and return it. Return None if the strategy has no roles.
+
+        A serving rank calls it instead of ``join``.
+        """
+        return None
+
+    def close(self) -> None:
+        """Leave the group, after the script has ended well."""
+
+    # -- saving and restoring
+
+    @abstractmethod
+    def begin(self, parts: dict[str, Any]) -> None:
+        """Take note of the parts. Raises StateError for one that cannot be saved.
+
+        ``restore`` calls it before it changes them, and ``step`` after the script has replaced one.
+        """
+
+    @abstractmethod
+    def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], OwnState]:
+        """Return the state that all ranks share, and this rank's own, for a snapshot between steps.
+
+        Live arrays are fine: they are copied before they change. Of the rank's state, fill at
+        least ``parts`` and ``random``.
+        """
+
+    @abstractmethod
+    def apply(self, parts: dict[str, Any], shared: dict[str, Any], own: OwnState) -> dict[str, Any]:
+        """Put the states that ``capture`` returned into the parts, and return the parts.
+
+        Return a new object for a part that cannot change in place. In ``shared`` and
+        ``own.parts``, each array is a ``SavedArray``. Read it before you return.
+        Raises StateError naming a part that the state does not fit.
+        """
+
+    @abstractmethod
+    def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
+        """Seed the random generators ``names`` from their state after ``apply``, and ``rank``.
+
+        ``names`` is empty unless this rank is new, because the job now has more ranks.
+        """
+
+    def settings(self, parts: dict[str, Any]) -> Settings:
+        """Return settings such as the learning rate, as the script made them.
+
+        ``restore`` calls it before ``apply``, so that changed settings can win over saved ones.
+        """
+        return Settings(parts)
+
+    def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
+        """Return what each part needs to load its saved state, such as tensor names and shapes.
+
+        KeepStep asks in ``restore`` and when a snapshot has a new layout, and reports any change.
+        """
+        return {}
+
+    def fixed_size(self) -> str | None:
+        """Describe a part that cannot resume with another number of ranks, if there is one."""
+        return None
+
+    def reapply(self, parts: dict[str, Any]) -> None:
+        """Restore the state again, because the framework's training loop may have changed it."""
+
+    def ranks_may_drift(self, parts: dict[str, Any]) -> bool:
+        """Return whether the ranks may be at different steps now. Then a due snapshot waits."""
+        return False
+
+    def release_parts(self) -> None:
+        """Drop all references to models and optimizers, because a trainer has finished."""
+
+    # -- steps
+
+    def wait_for_step(self, parts: dict[str, Any], passed: Collection[str]) -> tuple[EventReason, str] | None:
+        """Wait until the parts are computed. Return a warning if they do not seem to train.
+
+        Each ``step`` calls this first. ``passed`` names its arguments.
+        """
+        return None
+
+    def step_finished(self) -> None:
+        """Take note of a finished step, before its snapshot."""
+
+    def changed_since_step(self) -> bool:
+        """Return whether the state has changed since the last step. See ``StepListener``."""
+        return False
+
+    def hides_gradients(self, parts: dict[str, Any]) -> bool:
+        """Return whether an accumulation window is open that ``capture`` cannot save.
+
+        Each ``step`` calls it. All ranks must give the same answer.
+        """
+        return False
+
+    def lost_changes(self) -> list[str]:
+        """Return warnings about this step's changes to weights that ``capture`` cannot save."""
+        return []
+
+    # -- copying large states of torch tensors during the next step
+
+    def steady(self, parts: dict[str, Any]) -> Owned | None:
+        """Return the tensors that only an optimizer's update should change, if there are any."""
+        return None
+
+    def announce(self, gate: Gate) -> ExitStack | None:
+        """Call the gate before each known change to steady tensors, until the result is closed.
+
+        Return None if that is impossible. Then copies must block.
+        """
+        return None
+
+    # -- checking that a restart is exact
+
+    def stepped_optimizers(self) -> Sequence[Any]:
+        """Return the optimizers that trained in this step, so that a new one is checked at once."""
+        return ()
+
+    def saved_variables(self, parts: dict[str, Any]) -> Sequence[Any]:
+        """Return the live objects that ``capture`` copies, so that we need not compare values."""
+        return ()
+
+    def choose_samples(self, name: str, part: Any) -> Selection | None:
+        """Return a fast function that lists the values of this part for a sketch.
+
+        With None, KeepStep takes them from the part's ``state_dict`` or its tree. It asks after a
+        step, and again when the state has another structure.
+        """
+        return None
+
+    def count_device_updates(self) -> int:
+        """Return the most updates that one optimizer has made on an accelerator in the last step.
+
+        An adapter that does not count them assumes one.
+        """
+        return 1
+
+    # -- measuring
+
+    def trace(self, folder: Path, stop: Callable[[], None]) -> AbstractContextManager[object] | None:
+        """Return a context that runs the profiler for ``keepstep profile``, if there is a profiler.
+
+        At its end, the context writes one trace below ``folder``. ``stop`` ends it. Call that
+        before the script starts a profiler, because two at once crash the process.
+        """
+        return None
+
+    def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
+        """Return the size of all trainable parameters after a trial's first step, if certain."""
+        return None
+
+    def communicates(self) -> bool:
+        """Return whether devices may train together, with collectives that only a profile shows.
+
+        Every job asks after its first step. A trial then takes a profile with the methods below.
+        """
+        return False
+
+    def trace_operations(self, folder: Path, stop: Callable[[], None]) -> AbstractContextManager[object]:
+        """Like ``trace``, but with the least overhead. The trace's name ends in ".xplane.pb"."""
+        return nullcontext()
+
+    def step_mark(self) -> AbstractContextManager[object]:
+        """Add an event named STEP_MARK to the trace."""
+        return nullcontext()
+
+    def events(self, file: Path) -> Iterable[Event]:
+        """Read the marks and the operations from the trace."""
+        return ()
+
+
+class StepListener(Protocol):
+    """Follows the steps. Each adapter does, and so does any part that has both methods."""
+
+    def step_finished(self) -> None:
+        """Take note of a finished step, before its snapshot."""
+
+    def changed_since_step(self) -> bool:
+        """Return whether the state has changed since the last step.
+
+        If so, KeepStep does not save it again when the script ends.
+        """
+
+
+class LateValue(Protocol):
+    """A metric on its way from a device. Convert it only after it has arrived."""
+
+    def has_arrived(self) -> bool: ...
+
+    def wait(self) -> None: ...
+
+    def __float__(self) -> float: ...
+
+
+class DeviceQueue(Protocol):
+    """The work that a device has not done yet."""
+
+    def drain(self) -> None:
+        """Called before a snapshot. Wait until the device is idle."""
+
+    def read_later(self, value: Any) -> LateValue | None:
+        """Start to copy a metric's value without waiting. Return None to have it read at once."""
+
+
+class Gate(Protocol):
+    """Protects a copy that runs in the background. Any thread may call it."""
+
+    @property
+    def before_change(self) -> Callable[[], None]:
+        """Returns once steady tensors may change on the current stream."""
+
+    def before_use(self, start: int, end: int) -> None:
+        """Return once the memory between these addresses may be changed on any stream, or freed."""
+
+    def before_capture(self) -> None:
+        """Return once no other thread uses the device."""
