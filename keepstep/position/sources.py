@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.pickle_guard import restrict_pickle
 from keepstep.patches.data import STATEFUL_LOADER, STREAM_POSITION
+from keepstep.position.base import LoaderPosition, has_length
 from keepstep.position.draws import IN_WORKERS, WatchedCollate
 from keepstep.position.feed import EARLY, Feed
 from keepstep.position.order import LOADER as LOADER
@@ -56,7 +57,8 @@ class Feeds:
         self.by_name, self._loaders = {}, {}
         self._has_trainer = any(is_a(part, "keepstep.frameworks.trainers.replay.DataPosition") for part in parts.values())
         for part_name, part in parts.items():
-            if position := position_of(part):
+            position = position_of(part) if is_a(part, *PREPARED) else None
+            if position is not None:  # ``Run.restore`` has created it
                 position.feed.warn, self.by_name[part_name] = partial(self.warn, part_name), position.feed
                 position.feed.depth.stated = vars(part).get(STATED_DEPTH)
                 continue
@@ -138,9 +140,16 @@ def can_follow(part: Any) -> bool:
     return not is_a(part.dataset, STREAM) or STREAM_POSITION.fits(IterableDataset=part.dataset)
 
 
-def position_of(part: Any) -> Any:
-    """Return the ``PreparedPosition`` of a loader from accelerate, or None."""
-    return vars(part).get("keepstep_position") if is_a(part, *PREPARED) else None
+def position_of(part: Any) -> LoaderPosition | None:
+    """Return the position of a loader that KeepStep follows, or None for any other part."""
+    if is_a(part, *PREPARED):
+        position: LoaderPosition | None = vars(part).get("keepstep_position")
+        return position
+    if is_a(part, BATCHES) and part.feed is not None:
+        return _BatchesPosition(part, part.feed)
+    if can_follow(part):
+        return _loaders.get(part)
+    return None
 
 
 def holds_inexact_stream(owner: Any) -> bool:
@@ -179,14 +188,24 @@ class _After(NamedTuple):
     generator: Any
 
 
-def progress_of(loader: Any) -> tuple[Feed, int]:
-    """Return (the feed of a loader among the parts, the batches of the current epoch that training has used)."""
-    states = _loaders[loader]
-    after = states.lagging()
-    return states.feed, getattr(loader._iterator, "_num_yielded", 0) if after is None else after.yielded
+class _BatchesPosition(LoaderPosition):
+    """The position of a ``Batches``, which counts its batches itself."""
+
+    def __init__(self, batches: Any, feed: Feed) -> None:
+        self._batches = batches
+        self.feed = feed
+
+    def is_between_epochs(self) -> bool:
+        return not self._batches.state_dict()["sample"]
+
+    def has_common_ends(self, world_size: int) -> bool:
+        return True
+
+    def is_endless(self) -> bool:
+        return bool(self._batches.is_endless)
 
 
-class _LoaderStates:
+class _LoaderStates(LoaderPosition):
     """Makes a loader's ``state_dict`` return the state that it had after the last batch that training has used."""
 
     def __init__(self, loader: Any, feed: Feed) -> None:
@@ -210,6 +229,23 @@ class _LoaderStates:
         if self._restored_generator is not None:
             self.generator.set_state(self._restored_generator)
         return iterator
+
+    def is_between_epochs(self) -> bool:
+        loader: Any = self._loader()
+        if loader.next_iter_state is not None:  # it has not applied its restored position yet
+            return False
+        after = self.lagging()
+        used = getattr(loader._iterator, "_num_yielded", 0) if after is None else after.yielded
+        return used in (0, len(loader))
+
+    def has_common_ends(self, world_size: int) -> bool:
+        loader: Any = self._loader()
+        if not has_length(loader):
+            return False
+        return world_size == 1 or is_a(loader.sampler, "torch.utils.data.DistributedSampler")
+
+    def began_with_empty_pass(self) -> bool:
+        return self.feed.began_at_end
 
     def lagging(self) -> _After | None:
         """Return the loader as training has left it, or None if it has not moved since."""

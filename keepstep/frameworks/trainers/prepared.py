@@ -6,17 +6,20 @@ from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
+from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.trainers.replay import DataPosition, private_worker_seeds
 from keepstep.patches.data import PREPARED_LOADER
+from keepstep.position.base import LoaderPosition, has_length
 from keepstep.position.feed import EARLY, Feed
 from keepstep.position.order import check_order
+from keepstep.position.sources import DISPATCHER
 from keepstep.snapshot.tree import StateError
 
 if TYPE_CHECKING:
     from keepstep.run import Run
 
 
-class PreparedPosition:
+class PreparedPosition(LoaderPosition):
     """Becomes the loader's ``keepstep_position``, and takes over its passes and its state."""
 
     def __init__(self, run: Run, loader: Any) -> None:
@@ -58,6 +61,9 @@ class PreparedPosition:
     def is_between_epochs(self) -> bool:
         state = self._lagging()
         return state.get("taken") == 0 if state else self._is_last or not (self._data.taken or self._is_native)
+
+    def has_common_ends(self, world_size: int) -> bool:
+        return world_size == 1 or is_a(self._loader, DISPATCHER) or has_length(self._loader)
 
     def _lagging(self) -> dict[str, Any] | None:
         return self._states.get(self.feed.used()) if self.feed.threaded or self.feed.used() < self.feed.handed_out else None
