@@ -249,7 +249,7 @@ def running(
         control = assemble(
             store, cluster, cluster, clock, settings.storage, wake, leases, place, keys,
             sole=sole, ranks_may_outlive_ray=bool(settings.ray_address or settings.cluster_host), monitors=monitors_of(cluster, settings),
-            proofs=NodeProofs(settings.storage, partial(cluster.call, "prove_storage"), settings.ray_address is None, wake.set),
+            proofs=NodeProofs(settings.storage, cluster.prove_storage, settings.ray_address is None, wake.set),
             costs=Costs(store, clock, settings.prices, settings.currency), rules=settings.rules, uids=settings.uids,
             user_limits=settings.user_limits, isolate_admins=settings.isolate_admins,
             warm_ups=cluster, warm_frameworks=settings.warm.frameworks,

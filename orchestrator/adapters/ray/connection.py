@@ -16,6 +16,27 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from orchestrator.adapters.ray.driver_client import ClusterAddress, Driver
+from orchestrator.adapters.ray.driver_requests import (
+    AutoscaleRequest,
+    CallExecRequest,
+    CreateGroupRequest,
+    DriverRequest,
+    EndGroupRequest,
+    EndWarmUpRequest,
+    InjectFaultRequest,
+    ListGroupsRequest,
+    ListNodesRequest,
+    ObserveGroupsRequest,
+    OpenExecRequest,
+    PassGrantRequest,
+    ProveStorageRequest,
+    ReadStacksRequest,
+    RemoveGroupRequest,
+    Response,
+    ReviseGroupRequest,
+    StartProfileRequest,
+    WarmUpRequest,
+)
 from orchestrator.adapters.ray.session_folder import empty_if_large
 from orchestrator.core.model import GroupView, Node
 from orchestrator.core.scheduling.demand import Demand
@@ -85,60 +106,63 @@ class RayCluster:
     # ports
 
     def observe(self, keys: Sequence[tuple[str, int]], fence: int | None) -> dict[tuple[str, int], GroupView]:
-        return self.call("observe", keys, fence)  # type: ignore[no-any-return]
+        return self.call(ObserveGroupsRequest(keys, fence))
 
     def existing(self) -> set[tuple[str, int]]:
-        return self.call("existing")  # type: ignore[no-any-return]
+        return self.call(ListGroupsRequest())
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        self.call("create", spec, secrets, fence)
+        self.call(CreateGroupRequest(spec, secrets, fence))
 
     def revise(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        self.call("revise", spec, secrets, fence)
+        self.call(ReviseGroupRequest(spec, secrets, fence))
 
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
-        self.call("grant", spec, grant, fence)
+        self.call(PassGrantRequest(spec, grant, fence))
 
     def end(self, job_id: str, attempt: int, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
-        self.call("end", job_id, attempt, grace_s, save, fence, will_resume)
+        self.call(EndGroupRequest(job_id, attempt, grace_s, save, fence, will_resume))
 
     def remove(self, job_id: str, attempt: int, fence: int, keep_snapshots: bool = False) -> bool:
-        return self.call("remove", job_id, attempt, fence, keep_snapshots)  # type: ignore[no-any-return]
+        return self.call(RemoveGroupRequest(job_id, attempt, fence, keep_snapshots))
 
     def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
-        self.call("profile", job_id, attempt, profile)
+        self.call(StartProfileRequest(job_id, attempt, profile))
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
-        return self.call("drill", job_id, attempt, fault, rank)  # type: ignore[no-any-return]
+        return self.call(InjectFaultRequest(job_id, attempt, fault, rank))
 
     def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
-        return self.call("stacks", job_id, attempt)  # type: ignore[no-any-return]
+        return self.call(ReadStacksRequest(job_id, attempt))
 
     def open_exec(self, job_id: str, attempt: int, order: ExecOrder) -> tuple[int, str]:
-        return self.call("open_exec", job_id, attempt, order)  # type: ignore[no-any-return]
+        return self.call(OpenExecRequest(job_id, attempt, order))
 
     def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:
-        return self.call("call_exec", job_id, attempt, node, method, *args)
+        return self.call(CallExecRequest(job_id, attempt, node, method, args))
 
     def warm_up(self, spec: GroupSpec, secrets: Secrets) -> str | None:
-        return self.call("warm_up", spec, secrets)  # type: ignore[no-any-return]
+        return self.call(WarmUpRequest(spec, secrets))
 
     def end_warm_up(self, node_id: str) -> None:
-        self.call("end_warm_up", node_id)
+        self.call(EndWarmUpRequest(node_id))
 
     def nodes(self) -> tuple[Node, ...]:
-        return self.call("nodes")  # type: ignore[no-any-return]
+        return self.call(ListNodesRequest())
 
     def ask_for(self, demand: Demand) -> None:
-        self.call("ask_for", demand)
+        self.call(AutoscaleRequest(demand))
 
-    def call(self, name: str, *arguments: Any) -> Any:
-        """Make a call in the driver. Raises Unavailable, or what the call raises."""
+    def prove_storage(self, node_id: str, url: str, nonce: str) -> str | None:
+        return self.call(ProveStorageRequest(node_id, url, nonce))
+
+    def call(self, request: DriverRequest[Response]) -> Response:
+        """Run a request in the driver. Raises Unavailable, or what the request raises."""
         driver = self._driver
         if driver is None:
             proved_at = self._outage.proved_at
             raise Unavailable(str(self._outage)) if proved_at is None else ClusterGone(str(self._outage), time.monotonic() - proved_at)
-        return driver.call(name, *arguments)
+        return driver.call(request)
 
     @property
     def problem(self) -> str | None:

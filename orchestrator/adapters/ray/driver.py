@@ -11,7 +11,6 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from multiprocessing.connection import Connection
@@ -19,7 +18,13 @@ from typing import Any
 
 from orchestrator import errors
 from orchestrator.adapters.ray import session
-from orchestrator.adapters.ray.driver_client import FREQUENT, LIMITS_S, MONITOR_LIMITS_S, WARM_UP_LIMITS_S, ClusterAddress
+from orchestrator.adapters.ray.driver_client import ClusterAddress
+from orchestrator.adapters.ray.driver_requests import (
+    AutoscaleRequest,
+    DriverRequest,
+    RayAdapters,
+    RemoveGroupRequest,
+)
 from orchestrator.adapters.ray.idle_workers import IdleWorkers
 from orchestrator.adapters.ray.monitors import RayMonitors
 from orchestrator.core.model import Node, NodeState
@@ -47,7 +52,7 @@ class _Responses:
 
 
 def main() -> None:
-    """Serve the socket with descriptor ``argv[1]``. It delivers a ClusterAddress, then (number, name of a call, arguments)."""
+    """Serve the socket with descriptor ``argv[1]``. It delivers a ClusterAddress, then (number, DriverRequest)."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     server = Connection(int(sys.argv[1]))
     responses = _Responses(server)
@@ -66,24 +71,20 @@ def main() -> None:
         activity, job_ends = threading.Event(), threading.Event()  # see IdleWorkers
         groups = RayGroups(partial(_report_news, responses, activity), cluster.namespace, here=bool(cluster.here), warm=cluster.warm)
         nodes = RayNodes(SteadyClock(), here=bool(cluster.here))
-        calls: dict[str, Callable[..., Any]] = {"nodes": partial(_nodes, nodes), "ask_for": nodes.ask_for}
-        calls |= {name: getattr(groups, name) for name in LIMITS_S if name not in calls}
         monitors = RayMonitors(lambda: nodes.listing, activity, here=bool(cluster.here), warm=cluster.warm)
         if cluster.warm.frameworks:
             IdleWorkers(monitors.are_wanted, activity, job_ends)
-            warm_ups = RayWarmUps(cluster.namespace, cluster.warm.frameworks)
-            calls |= {name: getattr(warm_ups, name) for name in WARM_UP_LIMITS_S}
-            calls["existing"] = lambda: groups.existing(warm_ups.list_groups())
-        calls |= {name: getattr(monitors, name) for name in MONITOR_LIMITS_S}
+        warm_ups = RayWarmUps(cluster.namespace, cluster.warm.frameworks)
+        adapters = RayAdapters(groups, warm_ups, nodes, monitors, partial(_nodes, nodes))
         gc.freeze()  # or each full collection would scan all modules again
         responses.send(0, True, None)
         with ThreadPoolExecutor(THREADS, "call") as pool:
             while True:
-                number, name, arguments = server.recv()
-                pool.submit(_respond, responses, number, calls[name], arguments)
-                if name == "remove":
+                number, request = server.recv()
+                pool.submit(_respond, responses, number, request, adapters)
+                if isinstance(request, RemoveGroupRequest):
                     job_ends.set()
-                if name not in (*FREQUENT, "ask_for"):
+                if not request.is_frequent and not isinstance(request, AutoscaleRequest):
                     activity.set()
     except (EOFError, OSError):
         os._exit(0)  # a normal exit would wait for the cluster, which may be gone
@@ -105,9 +106,9 @@ def _nodes(nodes: Nodes) -> tuple[Node, ...]:
     return seen
 
 
-def _respond(responses: _Responses, number: int, call: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+def _respond(responses: _Responses, number: int, request: DriverRequest[Any], adapters: RayAdapters) -> None:
     try:
-        succeeded, value = True, call(*arguments)
+        succeeded, value = True, request.run(adapters)
     except Exception as error:
         succeeded, value = False, error
         if session.is_other_cluster(error):

@@ -19,10 +19,14 @@ from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any
+from typing import Any, cast
 
 import psutil
 
+from orchestrator.adapters.ray.driver_requests import (
+    DriverRequest,
+    Response,
+)
 from orchestrator.errors import Unavailable
 from workers.contract.health import NO_WARMING, WarmPolicy
 from workers.system.private_files import private_file
@@ -30,13 +34,6 @@ from workers.system.private_files import private_file
 _EXITED = "ray: the driver process exited; KeepStep is starting a new one"
 PROGRAM = ["-P", "-m", "orchestrator.adapters.ray.driver"]
 START_S = 360.0  # to import Ray and connect; a driver that cannot connect reports that sooner
-# Slightly longer than the driver's own limits, so that it can report a Ray cluster that does not respond.
-LIMITS_S = {"nodes": 8.0, "observe": 8.0, "existing": 8.0, "create": 13.0, "grant": 13.0, "end": 7.0, "remove": 45.0}
-LIMITS_S |= {"drill": 25.0, "profile": 25.0, "stacks": 25.0, "open_exec": 25.0, "call_exec": 10.0, "ask_for": 13.0, "revise": 7.0}
-WARM_UP_LIMITS_S = {"warm_up": 3800.0, "end_warm_up": 7.0}
-MONITOR_LIMITS_S = {"reports": 8.0, "clear": 65.0, "check": 4 * 3600.0, "check_pair": 900.0}  # checks: beyond what health.toml allows
-MONITOR_LIMITS_S |= {"prove_storage": 100.0}
-FREQUENT = ("nodes", "observe", "existing", "reports")  # the calls of every reconciler pass
 SILENT_LIMIT_S = 1.0  # for frequent calls while the driver is silent
 STUCK_S = 60.0  # silence after which the driver is replaced; a slow driver at least reports that Ray does not respond
 SEND_S = 5  # a working driver accepts messages at once
@@ -121,13 +118,13 @@ class Driver:
         except psutil.NoSuchProcess:
             return False
 
-    def call(self, name: str, *arguments: Any) -> Any:
+    def call(self, request: DriverRequest[Response]) -> Response:
         number, response, received = next(self._numbers), SimpleQueue[tuple[bool, Any]](), self._received
-        limits_s = LIMITS_S | WARM_UP_LIMITS_S | MONITOR_LIMITS_S
-        limit_s = SILENT_LIMIT_S if self._silent_since is not None and name in FREQUENT else limits_s[name]
+        is_silent = self._silent_since is not None
+        limit_s = SILENT_LIMIT_S if is_silent and request.is_frequent else request.limit_s
         self._waiting[number] = response
         try:
-            self._send(number, (number, name, arguments))
+            self._send(number, (number, request))
             succeeded, value = response.get(timeout=limit_s)
         except Empty:
             if self._received != received:
@@ -139,7 +136,7 @@ class Driver:
             self._waiting.pop(number, None)
         if not succeeded:
             raise value
-        return value
+        return cast(Response, value)
 
     def end(self) -> None:
         """Kill the process. Pending calls raise Unavailable."""

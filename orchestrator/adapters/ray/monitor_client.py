@@ -12,6 +12,12 @@ from random import Random
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.connection import RayCluster
+from orchestrator.adapters.ray.driver_requests import (
+    CheckNodeRequest,
+    CheckPairRequest,
+    ClearConditionsRequest,
+    ReadHealthRequest,
+)
 from orchestrator.settings import Settings
 from workers.contract.health import CheckLevel, CheckResult, Condition, HealthReport
 from workers.health.files import InvalidFile, load_config, load_recording
@@ -46,7 +52,7 @@ class MonitorClient:
     def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:
         devices = self._read_devices()
         recordings = {node: one for node, one in devices.items() if isinstance(one, Recording)}
-        reports: dict[str, HealthReport] = self._cluster.call("reports", self._config, self._storage, dict(memories), recordings)
+        reports = self._cluster.call(ReadHealthRequest(self._config, self._storage, dict(memories), recordings))
         for node, problem in devices.items():
             if isinstance(problem, Condition) and node in reports:
                 reports[node] = replace(reports[node], conditions=(*reports[node].conditions, problem))
@@ -64,15 +70,18 @@ class MonitorClient:
         return {node: content for (node, _, _), content in files.items()}
 
     def clear(self, node: str, condition_type: str | None) -> HealthReport:
-        return self._cluster.call("clear", node, condition_type)  # type: ignore[no-any-return]
+        return self._cluster.call(ClearConditionsRequest(node, condition_type))
 
     def check(self, node: str, level: CheckLevel) -> tuple[CheckResult, ...]:
-        return self._cluster.call("check", node, level)  # type: ignore[no-any-return]
+        return self._cluster.call(CheckNodeRequest(node, level))
 
     def check_network(self, nodes: Sequence[str], partners: Sequence[str]) -> dict[str, CheckResult]:
-        def run(pairs: list[Pair]) -> list[CheckResult]:
+        def check_pair(pair: Pair) -> CheckResult:
             # A partner may get a job at any time, so its GPUs are off limits.
-            return list(self._pairs.map(lambda pair: self._cluster.call("check_pair", pair, set(pair) <= set(nodes)), pairs))
+            return self._cluster.call(CheckPairRequest(pair, use_gpus=set(pair) <= set(nodes)))
+
+        def run(pairs: list[Pair]) -> list[CheckResult]:
+            return list(self._pairs.map(check_pair, pairs))
 
         return check_in_pairs(nodes, partners, run, Random())
 

@@ -13,15 +13,17 @@ import pytest
 
 from orchestrator.adapters.ray import driver_client
 from orchestrator.adapters.ray.connection import RayCluster, connected
+from orchestrator.adapters.ray.driver_requests import ListNodesRequest, ObserveGroupsRequest
 from orchestrator.errors import Unavailable
 
 PROGRAM = """
 import sys, time
 from multiprocessing.connection import Connection
+from orchestrator.adapters.ray.driver_requests import ListNodesRequest
 server = Connection(int(sys.argv[1]))
 server.recv()
 server.send((0, True, None))
-while (call := server.recv())[1] == "nodes":
+while (call := server.recv())[1] == ListNodesRequest():
     server.send((call[0], True, ()))
 time.sleep(100)
 """
@@ -47,7 +49,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RayClus
     monkeypatch.setattr(driver_client, "PROGRAM", ["-c", PROGRAM])
     monkeypatch.setattr(driver_client, "STUCK_S", 1.0)
     monkeypatch.setattr(driver_client, "SEND_S", 1)
-    monkeypatch.setitem(driver_client.LIMITS_S, "observe", 0.5)
+    monkeypatch.setattr(ObserveGroupsRequest, "limit_s", 0.5)
     with connected(Here(), "test", tmp_path / "said", threading.Event()) as cluster:
         yield cluster
 
@@ -85,11 +87,12 @@ def test_a_driver_must_go_if_it_is_both_large_and_old(tmp_path: Path, monkeypatc
 DEAF_TO_OTHERS = """
 import sys
 from multiprocessing.connection import Connection
+from orchestrator.adapters.ray.driver_requests import ListNodesRequest
 server = Connection(int(sys.argv[1]))
 server.recv()
 server.send((0, True, None))
 while call := server.recv():
-    if call[1] == "nodes":
+    if call[1] == ListNodesRequest():
         server.send((call[0], True, ()))
 """
 
@@ -97,22 +100,22 @@ while call := server.recv():
 def test_an_answer_that_comes_just_when_silence_is_noted_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(driver_client, "PROGRAM", ["-c", DEAF_TO_OTHERS])
     monkeypatch.setattr(driver_client, "STUCK_S", 0.0)
-    monkeypatch.setitem(driver_client.LIMITS_S, "observe", 0.1)
+    monkeypatch.setattr(ObserveGroupsRequest, "limit_s", 0.1)
     driver = driver_client.Driver(driver_client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
 
     def now() -> float:
         moment = time.monotonic()
-        assert driver.call("nodes") == ()
+        assert driver.call(ListNodesRequest()) == ()
         return moment
 
     try:
         with monkeypatch.context() as noting:
             noting.setattr(driver_client, "time", SimpleNamespace(monotonic=now))
             with pytest.raises(Unavailable, match="does not respond"):
-                driver.call("observe")
+                driver.call(ObserveGroupsRequest([], None))
         assert driver.problem is None
         with pytest.raises(Unavailable, match="does not respond"):
-            driver.call("observe")
+            driver.call(ObserveGroupsRequest([], None))
         assert driver.problem == "the driver process was stuck"
     finally:
         driver.end()
