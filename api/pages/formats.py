@@ -9,11 +9,10 @@ import math
 from datetime import UTC, datetime
 
 from api.pages.time_zone import ZONE
-from keepstep.units import format_amount, format_duration
+from keepstep.units import format_duration, format_money_with_sign, format_percent
 
 MINUTE, HOUR, DAY = 60, 3600, 86400
 LAST_TIME = datetime(9999, 1, 1, tzinfo=UTC).timestamp()  # the estimate of a very slow job can be later than any date
-SIGNS = {"USD": "$", "EUR": "€", "GBP": "£"}
 
 
 def count(value: float | None) -> str:
@@ -37,15 +36,14 @@ def number(value: float | None) -> str:
 
 def percent(share: float | None, decimals: int = 0) -> str:
     """Return a share from 0 to 1 in percent."""
-    return "" if share is None else f"{share:.{decimals}%}"
+    return format_percent(share, decimals, separator="")
 
 
 def money(amount: float | None, currency: str = "USD") -> str:
     """Return an amount with its currency."""
     if amount is None:
         return ""
-    digits = format_amount(amount)
-    return f"{SIGNS[currency]}{digits}" if currency in SIGNS else f"{digits} {currency}"
+    return format_money_with_sign(amount, currency)
 
 
 def duration(seconds: float | None) -> str:

@@ -17,6 +17,7 @@ from typing import IO
 from keepstep.client.errors import BadInput
 from keepstep.client.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
 from keepstep.client.upload_survey import Found, Survey, survey
+from keepstep.units import format_mib
 
 MIB = 1024 * 1024
 CHUNK = MIB
@@ -47,7 +48,7 @@ def packed(found: Survey) -> Packed:
                 _add_folder(archive, name)
         size = target.tell()
         if size > MAX_PACKED:
-            raise BadInput(f"working_dir: packs to {_mib(size)}; the limit is {_mib(MAX_PACKED)}. {_largest(found.files)}")
+            raise BadInput(f"working_dir: packs to {format_mib(size)}; the limit is {format_mib(MAX_PACKED)}. {_largest(found.files)}")
         target.seek(0)
         digest = hashlib.sha256()
         while block := target.read(1 << 20):
@@ -65,7 +66,9 @@ def within_limits(found: Survey) -> Survey:
     if len(files) + len(found.folders) > MAX_ENTRIES:
         raise BadInput(f"working_dir: has {len(files)} files; the limit is {MAX_ENTRIES}. {_largest(files)}")
     if found.size > MAX_UNPACKED:
-        raise BadInput(f"working_dir: has {_mib(found.size)} in {len(files)} files; the limit is {_mib(MAX_UNPACKED)}. {_largest(files)}")
+        raise BadInput(
+            f"working_dir: has {format_mib(found.size)} in {len(files)} files; the limit is {format_mib(MAX_UNPACKED)}. {_largest(files)}"
+        )
     clash = next((f.name for f in files if f.name == "keepstep.py" or f.name.startswith("keepstep/")), None)
     if clash is not None:
         raise BadInput(f"working_dir: {clash}: a top-level `keepstep` module would hide the package that scripts import; rename it")
@@ -81,12 +84,8 @@ def _largest(files: tuple[Found, ...]) -> str:
         if slash:
             sizes[found.name] = found.size
     largest = sorted(sizes.items(), key=lambda item: -item[1])[:5]
-    listed = ", ".join(f"{name} {_mib(size)}" for name, size in largest)
+    listed = ", ".join(f"{name} {format_mib(size)}" for name, size in largest)
     return f"Largest: {listed}. Leave what the job does not need out with .keepstepignore; send data with `keepstep upload`"
-
-
-def _mib(size: int) -> str:
-    return f"{size / MIB:.1f} MiB"
 
 
 def _add(archive: zipfile.ZipFile, found: Found) -> None:

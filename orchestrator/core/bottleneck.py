@@ -9,7 +9,7 @@ from statistics import median, median_low
 
 from keepstep.frameworks.registry import base_of
 from keepstep.protocol.report import ENOUGH_STEPS, StepTimes
-from keepstep.units import format_duration
+from keepstep.units import format_duration, format_percent
 from orchestrator.core.ledger.totals import USE_ALL_GPUS
 from orchestrator.core.model import Attempt
 from orchestrator.core.spec import JobSpec
@@ -111,7 +111,7 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> Bottleneck:
     if not sees_waits:
         return _missing("communication", advice_for(MEASURE_COMMUNICATION, spec))
     share = min(1.0, median(step.compute for step in steps) / seconds)
-    message = f"Computing takes {_percent(share)} of each step. Little time is lost to waiting."
+    message = f"Computing takes {format_percent(share)} of each step. Little time is lost to waiting."
     return Bottleneck(BottleneckKind.COMPUTE, message, _advise_on_size(attempt, spec), share)
 
 
@@ -144,7 +144,7 @@ def _checkpoint(share: float, spec: JobSpec) -> Bottleneck:
 
 def _loss(kind: BottleneckKind, subject: str, share: float, advice: str) -> Bottleneck:
     share = min(1.0, share)
-    return Bottleneck(kind, f"{subject} takes {_percent(share)} of each step.", advice, share)
+    return Bottleneck(kind, f"{subject} takes {format_percent(share)} of each step.", advice, share)
 
 
 def _slow_rank(ranks: Sequence[RankReport], steps: Sequence[MeanStep], seconds: float) -> Bottleneck:
@@ -157,7 +157,7 @@ def _slow_rank(ranks: Sequence[RankReport], steps: Sequence[MeanStep], seconds: 
     message = (
         f"Rank {rank.rank} on node {node} needs {format_duration(slow.own_work)} per step, and a typical rank {format_duration(usual)}. "
     )
-    message += f"Waiting for it takes {_percent(share)} of each step."
+    message += f"Waiting for it takes {format_percent(share)} of each step."
     advice = f"Unless your script gives this rank more work, check its node: `keepstep node get {node}`."
     if slow.data_wait - median_low(step.data_wait for step in others) > late / 2:
         advice = f"This rank waits longer for data. Check the disk and the free CPUs of node {node}."
@@ -179,7 +179,3 @@ def _missing(signal: str, advice: str) -> Bottleneck:
 
 def advice_for(table: dict[str | None, str], spec: JobSpec) -> str:
     return table.get(base_of(spec.framework), table[None])
-
-
-def _percent(share: float) -> str:
-    return f"{share * 100:.0f} %"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from keepstep.reasons import EventReason, Reason
-from keepstep.units import format_duration
-from orchestrator.core.cost_limits import CostLimit, Spending, money
+from keepstep.units import format_duration, format_money
+from orchestrator.core.cost_limits import CostLimit, Spending
 from orchestrator.core.holds import raise_limit
 from orchestrator.core.model import Job
 from orchestrator.core.projects import Project
@@ -16,7 +16,8 @@ def alerts(owner: Job | Project, old: CostLimit, new: CostLimit, spending: Spend
     """Yield a reason and a message for each flag that is new, the warning first."""
     is_job = isinstance(owner, Job)
     who = f"{owner.kind.capitalize()} {owner.name}" if isinstance(owner, Job) else f"Project {owner.name}"
-    spent = f"{who} has spent {money(spending.spent, currency)} of its {'' if is_job else 'monthly '}limit of {money(new.amount, currency)}"
+    limit_text = f"{'' if is_job else 'monthly '}limit of {format_money(new.amount, currency)}"
+    spent = f"{who} has spent {format_money(spending.spent, currency)} of its {limit_text}"
     stops = "it" if is_job else "its jobs"
     if new.unpriced and not old.unpriced:
         text = f"{who} has a cost limit, but the server has no {' and no '.join(sorted(spending.missing))}"

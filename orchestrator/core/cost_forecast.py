@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.reasons import Reason
-from orchestrator.core.cost_limits import CostLimit, Spending, money, round_limit_up
+from keepstep.units import format_money
+from orchestrator.core.cost_limits import CostLimit, Spending, round_limit_up
 from orchestrator.core.estimates import estimated_end, remaining_s
 from orchestrator.core.holds import raise_limit
 from orchestrator.core.ledger.periods import HOUR
@@ -77,8 +78,8 @@ def forecast_cost(job: Job, spending: Spending, shared: Sequence[Allowance], cur
     step = done + int(((job.spec.success.steps or 0) - done) * after_s / goal_s)
     enough = round_limit_up(MARGIN * max(needed, first.limit.amount)) if first.owner is job else None
     remedy = raise_limit(first.owner, f"{enough:.12g}") if enough else raise_limit(first.owner)
-    needs = f"The job needs {'at least' if spending.missing else 'about'} {money(needed, currency)}"
-    stops = f"{_name_limit(first.owner, job)} of {money(first.limit.amount, currency)} stops it near step {step:,}"
+    needs = f"The job needs {'at least' if spending.missing else 'about'} {format_money(needed, currency)}"
+    stops = f"{_name_limit(first.owner, job)} of {format_money(first.limit.amount, currency)} stops it near step {step:,}"
     return CostForecast(cost, CostStop(after_s, step, enough, f"{needs}, but {stops}. To let it finish, {remedy}."))
 
 

@@ -9,8 +9,6 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from decimal import ROUND_CEILING, Context
 
-from keepstep.units import format_amount
-
 WARN_AT = 0.8  # of the limit
 
 
@@ -57,7 +55,3 @@ def round_limit_up(amount: float) -> float:
     """Return a limit to suggest, with two significant digits."""
     exact = f"{amount:.9g}"  # or 1.1 * 100 would become 120
     return float(Context(prec=2, rounding=ROUND_CEILING).create_decimal(exact))
-
-
-def money(amount: float, currency: str | None) -> str:
-    return f"{format_amount(amount)} {currency or ''}".rstrip()

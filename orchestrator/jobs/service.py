@@ -18,12 +18,13 @@ from typing import Any, TypeVar
 
 from keepstep.client.drills import Fault
 from keepstep.reasons import EventReason, Reason
+from keepstep.units import format_money
 from orchestrator.adapters.db.queries import JobQueries
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.core import chains
 from orchestrator.core.access import AuditEntry, Permission
-from orchestrator.core.cost_limits import CostLimit, money
+from orchestrator.core.cost_limits import CostLimit
 from orchestrator.core.holds import hold
 from orchestrator.core.lifecycle import grace_of
 from orchestrator.core.missing_script import explain_missing, find_script
@@ -368,9 +369,9 @@ class Service(OnBehalf):
                 self._costs.require_prices()
                 spent, old = self._costs.of_jobs([job.id])[job.id].cost() or 0.0, job.cost_limit
                 if old is not None and old.reached and amount <= max(spent, old.amount):
-                    text = f"job {job.id} has reached its limit of {old.amount:g}, and has cost {money(spent, self._costs.currency)}"
+                    text = f"job {job.id} has reached its limit of {old.amount:g}, and has cost {format_money(spent, self._costs.currency)}"
                     raise Refused("limit_already_spent", f"{text}; give more than both", "max_cost")
-            text = f"{self.principal.who} set max_cost to {'none' if amount is None else money(amount, self._costs.currency)}"
+            text = f"{self.principal.who} set max_cost to {'none' if amount is None else format_money(amount, self._costs.currency)}"
             event = Event(job.id, self._clock.now(), str(EventReason.COST_LIMIT_CHANGED), text)
             if saved := self._store.limits.save(job, None if amount is None else CostLimit(amount), [event]):
                 self.principal.audit(detail=text)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from keepstep.client.answers import Findings, Report
+from keepstep.units import format_money, format_number
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.cost_limits import money
 from orchestrator.core.ledger.periods import Share
 from orchestrator.core.model import Job
-from orchestrator.core.sets.findings import digits, findings
+from orchestrator.core.sets.findings import findings
 from orchestrator.core.sets.moves import Seen
 from orchestrator.core.sets.sweep_report import CURVES, sweep_findings
 from orchestrator.core.spec import JobSpec
@@ -64,7 +64,7 @@ def most_cost(spec: JobSpec, nodes: KnownNodes, costs: Costs, now: float) -> str
     assert spec.study is not None
     trials, hours = [each.resources for each in planned(spec).values()], spec.study.minutes / 60
     gpu_hours, node_hours = (hours * sum(each.nodes * (each.gpus_per_node if gpus else 1) for each in trials) for gpus in (True, False))
-    amount = f"{digits(gpu_hours)} GPU hours" if gpu_hours else f"{digits(node_hours)} node hours"
+    amount = f"{format_number(gpu_hours)} GPU hours" if gpu_hours else f"{format_number(node_hours)} node hours"
     rates = [
         [
             costs.rate((Share(each.nodes * each.gpus_per_node, each.nodes * each.cpus_per_node, labels),), now)
@@ -73,6 +73,6 @@ def most_cost(spec: JobSpec, nodes: KnownNodes, costs: Costs, now: float) -> str
         for each in trials
     ]
     if all(own and not any(rate.missing for rate in own) for own in rates):
-        amount += f" or {money(hours * sum(max(rate.hourly or 0.0 for rate in own) for own in rates), costs.currency)}"
+        amount += f" or {format_money(hours * sum(max(rate.hourly or 0.0 for rate in own) for own in rates), costs.currency)}"
     text = f"The study runs up to {len(trials)} trials, one after the other. Each ends after {spec.study.steps:,} steps"
     return f"{text} or {spec.study.minutes:g} min. Besides their starts, they cost at most {amount}"

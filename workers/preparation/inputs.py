@@ -26,6 +26,7 @@ from typing import TypeVar
 
 from keepstep.client.folder_walk import walk
 from keepstep.client.upload_manifest import check_paths
+from keepstep.units import format_mib_or_gib
 from workers.checkpoint.storage import LocalFolder, Untrusted, open_folder
 from workers.contract.group_spec import InputSpec
 from workers.preparation.cache import ROOT, set_writable
@@ -65,7 +66,7 @@ def _prepare(preparation: Preparation, given: InputSpec, place: Path, is_first: 
     if is_first and preparation.spec.first_generation == 0:
         _compare_with_parent(preparation, given, listing)
     data = source.in_place or _cached(preparation, given, source, listing)
-    preparation.log(f"inputs/{given.name} has {len(listing)} files, {_size(_total(listing))}, in {data.resolve()}")
+    preparation.log(f"inputs/{given.name} has {len(listing)} files, {format_mib_or_gib(_total(listing))}, in {data.resolve()}")
     runtime = preparation.spec.runtime
     targets = list_link_targets(given.name, data) if source.in_place and runtime and runtime.image else [data]
     try:
@@ -154,7 +155,9 @@ def _copy(preparation: Preparation, given: InputSpec, source: Source, listing: L
     preparation.cache.evict(total)
     if (free := shutil.disk_usage(folder).free) < total:
         remedy = f"free some space, or set {ROOT} on the node to a larger disk"
-        raise CannotPrepare(f"it has {_size(total)}, but only {_size(free)} are free in {preparation.cache.root}; {remedy}")
+        raise CannotPrepare(
+            f"it has {format_mib_or_gib(total)}, but only {format_mib_or_gib(free)} are free in {preparation.cache.root}; {remedy}"
+        )
     into = folder / uuid.uuid4().hex  # so that a thread of a failed copy cannot write into the next one
     for path in listing:
         preparation.check()
@@ -191,7 +194,7 @@ def _run(preparation: Preparation, tasks: Iterator[Task], doing: str, total: int
         nonlocal shown_at
         if time.monotonic() - shown_at >= SHOW_S:
             shown_at = time.monotonic()
-            preparation.begin(f"{doing}: {_size(sum(done))} of {_size(total)}")
+            preparation.begin(f"{doing}: {format_mib_or_gib(sum(done))} of {format_mib_or_gib(total)}")
 
     show()
     try:
@@ -233,7 +236,3 @@ def _link(link: Path, target: Path, *alternatives: Path) -> None:
 
 def _total(listing: Listing) -> int:
     return sum(size for size, _ in listing.values())
-
-
-def _size(count: int) -> str:
-    return f"{count / 2**30:.1f} GiB" if count >= 2**30 else f"{count / 2**20:.1f} MiB"

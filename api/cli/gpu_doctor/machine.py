@@ -18,8 +18,8 @@ import psutil
 
 from api.cli.gpu_doctor.checks import Gpu
 from keepstep.accelerators.vendors import VISIBILITY
-from keepstep.cli.commands.show import size
 from keepstep.client.exposed_secrets import exposed
+from keepstep.units import format_bytes
 from orchestrator.adapters.ray.local_gpus import usable_gpus
 from workers.health.isolation import CallFailed, Child
 
@@ -57,9 +57,9 @@ def describe(versions: Mapping[str, str | None], gpus: list[Gpu]) -> dict[str, s
         "Python": platform.python_version(),
         **{name: text or "not found" for name, text in versions.items()},
         "kernel": f"{platform.release()} {platform.machine()}",
-        **{f"GPU {gpu.id}": gpu.name + (f", {size(gpu.memory)}" if gpu.memory else "") for gpu in gpus},
-        "shared memory": f"{size(shm.free)} of {size(shm.total)} free",
-        "locked memory": "unlimited" if locked == resource.RLIM_INFINITY else size(locked),
+        **{f"GPU {gpu.id}": gpu.name + (f", {format_bytes(gpu.memory)}" if gpu.memory else "") for gpu in gpus},
+        "shared memory": f"{format_bytes(shm.free)} of {format_bytes(shm.total)} free",
+        "locked memory": "unlimited" if locked == resource.RLIM_INFINITY else format_bytes(locked),
         "RDMA devices": ", ".join(sorted(path.name for path in Path("/sys/class/infiniband").glob("*"))) or "none",
         "settings": " ".join(settings) or "none",
     }

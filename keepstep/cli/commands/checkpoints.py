@@ -15,6 +15,7 @@ from keepstep.cli.commands.options import AsJson, StateDir, connect
 from keepstep.client.client import CheckpointStep, Client
 from keepstep.client.errors import BadInput
 from keepstep.client.file_paths import JOB
+from keepstep.units import format_bytes
 
 if TYPE_CHECKING:
     from keepstep.client.answers import Checkpoint
@@ -97,7 +98,7 @@ def _list(client: Client, job: str, as_json: bool) -> None:
         return
     show.table(
         ["STEP", "SIZE", "COMMITTED", "STATE", "URL"],
-        [[c["step"], show.size(c["bytes"]), show.when(c["committed_at"]), _state(c), c["url"]] for c in items],
+        [[c["step"], format_bytes(c["bytes"]), show.when(c["committed_at"]), _state(c), c["url"]] for c in items],
     )
 
 
@@ -125,7 +126,7 @@ def _download(client: Client, job: str, step: CheckpointStep, output: Path | Non
     if as_json:
         show.as_json({"file": str(file), "bytes": size})
     else:
-        show.remark(f"{file}: {show.size(size)}")
+        show.remark(f"{file}: {format_bytes(size)}")
 
 
 def _export(
@@ -150,4 +151,4 @@ def _export(
     for warning in done["warnings"]:
         show.remark(f"warning: {warning}")
     stage = f", stage {done['stage']} of {done['stages']}" if done["stages"] > 1 else ""
-    show.remark(f"{done['path']}: {choice.part} of step {done['step']}{stage}, {show.size(done['bytes'])}")
+    show.remark(f"{done['path']}: {choice.part} of step {done['step']}{stage}, {format_bytes(done['bytes'])}")

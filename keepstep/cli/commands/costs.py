@@ -12,7 +12,7 @@ from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
 from keepstep.client.buckets import BUCKETS, FAILURES, OVERHEAD, TIMED, ShareBasis
 from keepstep.client.errors import BadInput
-from keepstep.units import format_amount, format_duration
+from keepstep.units import format_amount, format_duration, format_percent
 
 if TYPE_CHECKING:
     from keepstep.client.answers import Idle, Ledger, Totals, UsageGroup, UsageReport
@@ -215,4 +215,4 @@ def _basis(totals: Totals) -> ShareBasis:
 
 
 def _percent(share: float | None) -> str | None:
-    return None if share is None else f"{100 * share:.1f} %"
+    return format_percent(share, decimals=1) or None

@@ -11,6 +11,7 @@ import typer
 from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
 from keepstep.cli.terminal import own
+from keepstep.units import format_bytes
 
 
 def files(
@@ -28,7 +29,7 @@ def files(
     if as_json:
         show.items_as_json(items)
     else:
-        show.table(["SIZE", "PATH"], [[show.size(file["bytes"]), file["path"]] for file in items])
+        show.table(["SIZE", "PATH"], [[format_bytes(file["bytes"]), file["path"]] for file in items])
 
 
 def download(
@@ -61,5 +62,5 @@ def download(
     if as_json:
         show.items_as_json({**file, "saved_as": str(path)} for path, file in saved.items())
     else:
-        size = show.size(sum(file["bytes"] for file in saved.values()))
+        size = format_bytes(sum(file["bytes"] for file in saved.values()))
         show.line(f"Saved and verified {len(saved)} file{'s' * (len(saved) != 1)} ({size}) in {folder}")

@@ -11,6 +11,7 @@ from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
+from keepstep.units import format_bytes
 
 
 def profile(
@@ -42,7 +43,7 @@ def profile(
         show.as_json({**found, "saved_as": file and str(file)})
     elif file:
         viewer = "https://ui.perfetto.dev" if str(found["file"]).endswith(".json.gz") else "XProf"
-        show.line(f"Saved {file} ({show.size(file.stat().st_size)}). Open it in {viewer}")
+        show.line(f"Saved {file} ({format_bytes(file.stat().st_size)}). Open it in {viewer}")
     else:
         show.remark(f"No trace: {found['problem']}")
     if file is None:
@@ -56,5 +57,5 @@ def _list(client: Client, job: str, as_json: bool) -> None:
         return
     show.table(
         ["ID", "RANK", "STATE", "STEPS", "SIZE", "PROBLEM"],
-        [[p["id"], p["rank"], p["state"], p["steps"], p["bytes"] and show.size(p["bytes"]), p["problem"]] for p in items],
+        [[p["id"], p["rank"], p["state"], p["steps"], p["bytes"] and format_bytes(p["bytes"]), p["problem"]] for p in items],
     )

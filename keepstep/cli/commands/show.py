@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from keepstep.cli.layout import GAP, INDENT, Table, fitting, longest_word, wrapped
 from keepstep.cli.terminal import RESET, own, visible
 from keepstep.reasons import CONTROL, RECURRING, mark_source
-from keepstep.units import format_duration
+from keepstep.units import format_bytes, format_duration
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -171,16 +171,6 @@ def until(at: str) -> str:
     return format_duration(round((parse_time(at) - datetime.now(timezone.utc)).total_seconds()))
 
 
-def size(count: int) -> str:
-    """Format a number of bytes, such as `1.5 GiB`."""
-    amount = float(count)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if amount < 1024:
-            return f"{amount:.4g} {unit}"
-        amount /= 1024
-    return f"{amount:.4g} TiB"
-
-
 def closing_remarks(job: Job) -> None:
     """Print the warnings of an ended job to stderr, and then what to do next."""
     for text in format_warnings(job["warnings"]):
@@ -192,9 +182,9 @@ def closing_remarks(job: Job) -> None:
 def upload(summary: dict[str, Any]) -> None:
     """Print what is uploaded of a working directory, and the largest files and folders that are not."""
     files = summary["files"]
-    remark(f"upload: {files} file{'' if files == 1 else 's'}, {size(summary['bytes'])}")
+    remark(f"upload: {files} file{'' if files == 1 else 's'}, {format_bytes(summary['bytes'])}")
     for item in summary["left_out"][:MAX_LEFT_OUT]:
-        remark(f"left out: {item['path']}, {'at least ' if item['at_least'] else ''}{size(item['bytes'])}: {item['rule']}")
+        remark(f"left out: {item['path']}, {'at least ' if item['at_least'] else ''}{format_bytes(item['bytes'])}: {item['rule']}")
     if (more := summary["left_out_count"] - MAX_LEFT_OUT) > 0:
         remark(f"left out: {more} more")
 

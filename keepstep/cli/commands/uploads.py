@@ -13,6 +13,7 @@ from keepstep.cli.commands.options import AsJson, StateDir, connect
 from keepstep.cli.terminal import own
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
+from keepstep.units import format_bytes
 
 if TYPE_CHECKING:
     from keepstep.client.answers import Upload
@@ -43,7 +44,7 @@ def upload(
         show.as_json(_send(client, path))
     else:
         sent = _send(client, path)
-        show.remark(f"Stored {sent['files']} file{'s' * (sent['files'] != 1)}, {show.size(sent['bytes'])}. Add this to your job file:")
+        show.remark(f"Stored {sent['files']} file{'s' * (sent['files'] != 1)}, {format_bytes(sent['bytes'])}. Add this to your job file:")
         print(f'inputs: {{"{sent["id"].rpartition("-")[0]}": "{sent["input"]}"}}')
 
 
@@ -61,7 +62,7 @@ def _send(client: Client, path: Path) -> Upload:
             shown = doing
             bar.reset(task, description=DOING[doing], completed=done, total=total)
             if bar.disable:
-                show.remark(f"{DOING[doing]}: {show.size(done)} of {show.size(total)} done")
+                show.remark(f"{DOING[doing]}: {format_bytes(done)} of {format_bytes(total)} done")
         bar.update(task, completed=done)
 
     with bar:
@@ -74,5 +75,5 @@ def _list(client: Client, as_json: bool) -> None:
         show.items_as_json(items)
         return
     states = {True: "complete", False: "incomplete"}
-    rows = [[u["input"], u["files"], show.size(u["bytes"]), states[u["complete"]], show.age(u["updated_at"])] for u in items]
+    rows = [[u["input"], u["files"], format_bytes(u["bytes"]), states[u["complete"]], show.age(u["updated_at"])] for u in items]
     show.table(["INPUT", "FILES", "SIZE", "STATE", "AGE"], rows)

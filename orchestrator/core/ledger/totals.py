@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 
 from keepstep.client.buckets import ShareBasis
+from keepstep.units import format_percent
 from orchestrator.core.ledger.periods import HOUR, Buckets, Share, added, scaled, without
 from orchestrator.core.ledger.prices import Rate
 from workers.contract.timesheet import Bucket
@@ -110,7 +111,7 @@ class Totals:
         basis = self.basis
         share, kind = max((basis.share(buckets), kind) for kind, (buckets, _, _) in WASTES.items())
         _, name, remedy = WASTES[kind]
-        return Waste(kind, f"{name} took {100 * share:.1f} % of the {basis.name}.", remedy) if share >= NOTABLE else None
+        return Waste(kind, f"{name} took {format_percent(share, decimals=1)} of the {basis.name}.", remedy) if share >= NOTABLE else None
 
 
 def split_entry(entry: Entry) -> list[Entry]:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from keepstep.client.answers import Findings, Line, Table
-from keepstep.units import format_duration
+from keepstep.units import format_duration, format_percent
 
 
 def findings(verdict: str, message: str, **parts: Any) -> Findings:
@@ -31,17 +31,8 @@ def cell(value: object) -> str:
 
 
 def share(value: float | None) -> str | None:
-    return None if value is None else f"{100 * value:.0f} %"
+    return format_percent(value) or None
 
 
 def duration(seconds: float | None) -> str | None:
     return format_duration(seconds) or None
-
-
-def size(count: float) -> str:
-    unit, length = next(((unit, length) for unit, length in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6)) if count >= length), ("kB", 1e3))
-    return f"{digits(count / length)} {unit}"
-
-
-def digits(value: float) -> str:
-    return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from keepstep.client.answers import Chart, Findings
-from orchestrator.core.cost_limits import money
+from keepstep.units import format_money
 from orchestrator.core.holds import rests
 from orchestrator.core.ledger.totals import Totals
 from orchestrator.core.model import Job
@@ -31,7 +31,14 @@ def sweep_findings(
     members = [_member(job, seen, costs) for seen in ranked]
     metric = [sweep.metric.name] if sweep.metric else []
     rows = [
-        [m["name"], *m["values"].values(), *[m["score"]] * len(metric), m["step"], m["state"], m["cost"] and money(m["cost"], currency)]
+        [
+            m["name"],
+            *m["values"].values(),
+            *[m["score"]] * len(metric),
+            m["step"],
+            m["state"],
+            m["cost"] and format_money(m["cost"], currency),
+        ]
         for m in members
     ]
     title = "Members, the best first" if metric else "Members"

@@ -16,9 +16,9 @@ from functools import partial
 
 from keepstep.client.answers import Bar, Findings
 from keepstep.frameworks.registry import FRAMEWORKS
-from orchestrator.core.cost_limits import money
+from keepstep.units import format_money, format_number
 from orchestrator.core.ledger.periods import HOUR
-from orchestrator.core.sets.findings import digits, findings, share
+from orchestrator.core.sets.findings import findings, share
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_errors import FieldError, InvalidSpec
 from orchestrator.core.spec_sets import Study
@@ -200,10 +200,10 @@ def _rank_jobs(trials: Trials, jobs: Mapping[str, ComparedJob], work: EqualWork)
         rows[key] = collect_figures(job, killed, runs[key], people.get(key))
     if all(run.cost for run in runs.values()):
         costs = {key: row["total_cost"] for key, row in rows.items()}
-        return CostRanking(work, runs, rows, _sort_totals(costs), partial(money, currency=trials.cluster.currency))
+        return CostRanking(work, runs, rows, _sort_totals(costs), partial(format_money, currency=trials.cluster.currency))
     hours = {key: run.seconds.times(_count_devices(jobs[key].spec) / HOUR) for key, run in runs.items()}
     unit = "GPU hours" if any(job.spec.resources.gpus_per_node for job in jobs.values()) else "CPU hours"
-    return CostRanking(work, runs, rows, _sort_totals(hours), lambda amount: f"{digits(amount)} {unit}")
+    return CostRanking(work, runs, rows, _sort_totals(hours), lambda amount: f"{format_number(amount)} {unit}")
 
 
 def _sort_totals(totals: Mapping[str, Spread]) -> dict[str, Spread]:

@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any
 
 from keepstep.client.answers import Chart, Table
-from orchestrator.core.cost_limits import money
+from keepstep.units import format_money, format_number
 from orchestrator.core.ledger.periods import HOUR
-from orchestrator.core.sets.findings import digits, duration, line, share, table
+from orchestrator.core.sets.findings import duration, line, share, table
 from orchestrator.core.spec_sets import Study
 from orchestrator.core.studies.equal_work import ComparedJob, describe_target
 from orchestrator.core.studies.full_run import RunEstimate
@@ -60,22 +60,22 @@ def build_tables(rows: Sequence[Row], study: Study, currency: str | None) -> tup
     def cells(label: str, key: str, text: Callable[[Any], str | None], missing: str = "-") -> list[str | None]:
         return [label, *(missing if row[key] is None else _ranged(row[key], text) for row in rows)]
 
-    in_money = partial(money, currency=currency)
+    in_money = partial(format_money, currency=currency)
     measured: list[list[str | None]] = [
         cells("framework", "framework", str),
         cells("global batch", "global_batch", str, "unknown"),
         cells("time to the first step", "first_step_seconds", duration),
-        cells("steps per second", "steps_per_second", digits),
+        cells("steps per second", "steps_per_second", format_number),
         cells("communication", "communication", share, "not measured"),
         ["recovery from a kill", *("failed" if r["recovery_failed"] else duration(r["recovery_seconds"]) or "not measured" for r in rows)],
     ]
     if study.until is not None:
-        measured.append(cells(f"steps to {describe_target(study)}", "steps_to_target", digits, "not reached"))
+        measured.append(cells(f"steps to {describe_target(study)}", "steps_to_target", format_number, "not reached"))
         measured.append(cells(f"time to {describe_target(study)}", "seconds_to_target", duration, "not reached"))
     projected = [
         cells("hardware", "hardware", str),
         cells("price per hour", "price_per_hour", in_money),
-        cells("steps", "steps", digits),
+        cells("steps", "steps", format_number),
         cells("time", "seconds", duration),
         cells("expected failures", "expected_failures", _chance),
         *(cells(f"cost of {part}", f"cost_of_{part}", in_money) for part in ("nodes", "failures", "people")),
@@ -99,7 +99,7 @@ def draw_curves(trials: dict[str, Trial], study: Study) -> list[Chart]:
 
 
 def _chance(count: float) -> str:
-    return digits(count) if count >= 0.01 else "below 0.01"
+    return format_number(count) if count >= 0.01 else "below 0.01"
 
 
 def _ranged(value: Any, text: Callable[[Any], str | None]) -> str | None:

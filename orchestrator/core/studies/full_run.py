@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from orchestrator.core.cost_limits import money
+from keepstep.units import format_money
 from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.resources import counted
 from orchestrator.core.spec import JobSpec
@@ -42,7 +42,7 @@ class RunEstimate:
 
     def describe_hardware(self, currency: str | None) -> str:
         """Return "2 nodes with 8 H100 GPUs each, at 48.00 USD per hour"."""
-        return self.hardware if self.hourly is None else f"{self.hardware}, at {money(self.hourly, currency)} per hour"
+        return self.hardware if self.hourly is None else f"{self.hardware}, at {format_money(self.hourly, currency)} per hour"
 
 
 def estimate_run(

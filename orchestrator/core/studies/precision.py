@@ -10,6 +10,7 @@ from typing import Literal
 
 from keepstep.client.answers import Chart, Findings
 from keepstep.reasons import EventReason, mark_source
+from keepstep.units import format_percent
 from orchestrator.core.sets.findings import findings, line, table
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_sets import Study
@@ -123,4 +124,4 @@ def _windows(steps: list[int], fp32: Curve, mixed: Curve) -> tuple[Window, ...]:
 
 def percent(share: float | None) -> str:
     """Return 0.0123 as "1.23 %"."""
-    return "NaN" if share is None else f"{100 * share:.2f} %"
+    return format_percent(share, decimals=2) or "NaN"

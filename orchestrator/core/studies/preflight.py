@@ -10,10 +10,11 @@ from keepstep.client.answers import Chart, Findings
 from keepstep.frameworks.registry import base_of
 from keepstep.protocol.trial_facts import PROBE_COMMAND, Probe, combine_probes
 from keepstep.reasons import EventReason, mark_source
+from keepstep.units import format_decimal_bytes, format_money, format_number
 from orchestrator.core.bottleneck import FASTER_DATA, MEASURE_DATA, THRESHOLDS, Bottleneck, BottleneckKind, advice_for, find_bottleneck
-from orchestrator.core.cost_limits import money, round_limit_up
+from orchestrator.core.cost_limits import round_limit_up
 from orchestrator.core.ledger.periods import HOUR
-from orchestrator.core.sets.findings import digits, duration, findings, line, share, size, table
+from orchestrator.core.sets.findings import duration, findings, line, share, table
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_sets import Study
 from orchestrator.core.studies import precision, resume
@@ -158,9 +159,9 @@ def _files(probe: Probe, timed: Timing) -> Check:
         return Check("small files", "unknown", "The files were not counted.", NO_PROBE)
     if not probe.files:
         return Check("small files", "ok", "The job has no data files in `inputs` or its working directory. Other places are not checked.")
-    speed = f" One thread reads {digits(probe.read_files_per_second)} per second." if probe.read_files_per_second else ""
+    speed = f" One thread reads {format_number(probe.read_files_per_second)} per second." if probe.read_files_per_second else ""
     count = f"{'At least ' * (not probe.walk_complete)}{probe.files:,} file{'s' * (probe.files > 1)}"
-    figure = f"{count}, typically {size(probe.median_file_bytes or 0)}.{speed}"
+    figure = f"{count}, typically {format_decimal_bytes(probe.median_file_bytes or 0)}.{speed}"
     is_many = (probe.files >= MANY_FILES or not probe.walk_complete) and (probe.median_file_bytes or 0) < SMALL_BYTES
     verdict: Verdict = "ok" if not is_many else "problem" if (timed.data_wait or 0.0) >= WARN else "warning"
     return _check("small files", verdict, figure, "Pack them into files of 100 MB or more, such as tar or Parquet shards.", probe.files)
@@ -177,10 +178,11 @@ def _check_exchange(spec: JobSpec, trial: Trial, timed: Timing, probe: Probe) ->
     wait = timed.communication
     parts = []
     if probe.bus_bytes_per_second:
-        parts.append(f"The ranks exchange {size(probe.bus_bytes_per_second)}/s.")
+        parts.append(f"The ranks exchange {format_decimal_bytes(probe.bus_bytes_per_second)}/s.")
     if needed_s:
         parts.append(
-            f"{size(trial.facts.gradient_bytes or 0)} of gradients take {duration(needed_s)}, and a step {duration(timed.step_s)}."
+            f"{format_decimal_bytes(trial.facts.gradient_bytes or 0)} of gradients "
+            f"take {duration(needed_s)}, and a step {duration(timed.step_s)}."
         )
     remedy = "Use a faster network, fewer nodes or larger batches, or accumulate gradients."
     if wait is not None and needed is not None and needed < wait / 4:
@@ -223,7 +225,8 @@ def _interval(trials: Trials, trial: Trial, timed: Timing) -> Check:
     if every_s is None:
         return Check("checkpoint interval", "problem", f"The job asks for no checkpoints. {expected}", remedy)
     risk = min(1.0, every_s / 2 / between_s)
-    figure = f"A checkpoint every {duration(every_s)}; writing {size(trial.checkpoint.bytes)} takes {duration(write_s)}. {expected}"
+    size = format_decimal_bytes(trial.checkpoint.bytes)
+    figure = f"A checkpoint every {duration(every_s)}; writing {size} takes {duration(write_s)}. {expected}"
     verdict = "warning" if every_s < 2 * write_s else _graded(risk, 0.01, 0.05)
     repeated = f"Without snapshots, failures would repeat {f'{100 * risk:.2g}' if risk >= 1e-4 else 'less than 0.01'} % of the work."
     if verdict == "ok" and (pauses := timed.parts.checkpoint / timed.parts.seconds) >= THRESHOLDS[BottleneckKind.CHECKPOINT]:
@@ -260,7 +263,7 @@ def _memory(spec: JobSpec, trial: Trial, probe: Probe) -> Check:
     if state is None or free is None:
         return Check(name, "unknown", "The state was not measured.", "Pass the state to `run.restore`." if state is None else NO_PROBE)
     most = SLOTS * state * spec.resources.processes_per_node
-    figure = f"Snapshots need up to {size(most)} of shared memory per node, and {size(free)} are free."
+    figure = f"Snapshots need up to {format_decimal_bytes(most)} of shared memory per node, and {format_decimal_bytes(free)} are free."
     return _check(name, "ok" if most <= free else "warning" if 2 * state <= free else "problem", figure, remedy, most)
 
 
@@ -275,7 +278,7 @@ def _check_limits(spec: JobSpec, run: RunEstimate | None, currency: str | None) 
         return Check("time and cost", "unknown", "There is no estimate.", NO_LENGTH)
     figure = f"{run.steps:,} steps take {run.seconds.in_words(duration)}"
     if run.cost:
-        figure += f" and cost {run.cost.in_words(lambda amount: money(amount, currency))}"
+        figure += f" and cost {run.cost.in_words(lambda amount: format_money(amount, currency))}"
     figure += f" on {run.describe_hardware(currency)}." if run.cost else f" on {run.hardware}. The nodes have no price."
     verdict: Verdict = "ok"
     advice = []

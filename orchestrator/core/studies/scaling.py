@@ -11,10 +11,10 @@ from statistics import median
 from typing import Any
 
 from keepstep.client.answers import Chart, Findings, Line
-from orchestrator.core.cost_limits import money
+from keepstep.units import format_money, format_number
 from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.resources import counted
-from orchestrator.core.sets.findings import digits, duration, findings, line, share, table
+from orchestrator.core.sets.findings import duration, findings, line, share, table
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.spec_changes import with_changes
 from orchestrator.core.spec_sets import Study
@@ -148,12 +148,13 @@ def _cause(size: Size, base: Size) -> str:
 
 
 def _advice(row: dict[str, Any], base: dict[str, Any], currency: str | None) -> str:
-    price = "" if row["cost"] is None else f" and costs {money(row['cost'], currency)}"
+    price = "" if row["cost"] is None else f" and costs {format_money(row['cost'], currency)}"
     full_run = "" if row["seconds"] is None else f": the full run takes {duration(row['seconds'])}{price}"
     text = f"Use {counted(row['nodes'], 'node')}{full_run}."
     if row is base:
         return f"{text} No larger size is clearly faster at an efficiency of {share(WORTH)} or more."
-    return f"{text} It trains {digits(row['speedup'])} times as fast as {base['nodes']}, at an efficiency of {share(row['efficiency'])}."
+    text += f" It trains {format_number(row['speedup'])} times as fast as {base['nodes']}"
+    return f"{text}, at an efficiency of {share(row['efficiency'])}."
 
 
 def _poor(rows: Sequence[dict[str, Any]]) -> list[str]:
@@ -187,7 +188,13 @@ def _table(rows: Sequence[dict[str, Any]], chosen: dict[str, Any], unit: str, cu
     def ranged(row: dict[str, Any], name: str, text: Any) -> str | None:
         return None if row[name] is None else Spread(row[name], row[f"{name}_low"], row[f"{name}_high"]).in_words(text)
 
-    formats = {"throughput": digits, "speedup": digits, "efficiency": share, "seconds": duration, "cost": lambda v: money(v, currency)}
+    formats = {
+        "throughput": format_number,
+        "speedup": format_number,
+        "efficiency": share,
+        "seconds": duration,
+        "cost": lambda v: format_money(v, currency),
+    }
     cells = [
         [f"{row['nodes']}{' (recommended)' * (row is chosen)}", *(ranged(row, *pair) for pair in formats.items()), row["cause"]]
         for row in rows
