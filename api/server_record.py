@@ -17,6 +17,7 @@ import psutil
 
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import ServerRecord, record, started_at
+from keepstep.protocol.node_files import write_whole
 from workers.system.private_files import lock_file
 
 SERVER, RECONCILER = NAMES = ("server", "reconciler")  # one process of each may use a state folder
@@ -49,10 +50,8 @@ def announced(folder: Path, address: str, token: str, name: str = SERVER, certif
     """Publish this process's address and token while the context lasts. Only its user can read them. Needs the lock."""
     ours = ServerRecord(address, os.getpid(), started_at(os.getpid()), token, certificate)
     path = folder / f"{name}.json"
-    fresh = folder / f"{path.name}.{os.getpid()}"
-    fresh.touch(mode=0o600)
-    fresh.write_text(json.dumps(asdict(ours)))
-    fresh.replace(path)
+    draft = folder / f"{path.name}.{os.getpid()}"
+    write_whole(path, json.dumps(asdict(ours)).encode(), draft=draft, mode=0o600)
     try:
         yield
     finally:

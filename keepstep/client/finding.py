@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import os
-import tempfile
+import uuid
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +17,8 @@ from urllib.parse import urlsplit
 import platformdirs
 
 from keepstep.client.errors import ServerDown, SettingsError
+from keepstep.protocol.node_files import write_whole
+from keepstep.protocol.process_stat import read_process_stat
 
 TOKEN_FILE = "token"
 LOGIN_FILE = "login.json"
@@ -48,7 +50,7 @@ class ServerRecord:
 
 def started_at(pid: int) -> float:
     """Seconds from the start of the machine to that of a process. Raises OSError if the process is gone."""
-    return int(Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[19]) / os.sysconf("SC_CLK_TCK")
+    return read_process_stat(pid).started_at
 
 
 def state_folder(chosen: Path | str | None = None) -> Path:
@@ -89,10 +91,11 @@ class Found(NamedTuple):
 
 def store_login(folder: Path, address: str, token: str, certificate: str = "") -> None:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    descriptor, fresh = tempfile.mkstemp(prefix=LOGIN_FILE, dir=folder)  # only its owner can read it
-    with os.fdopen(descriptor, "w") as file:
-        json.dump({"address": address, "token": token} | ({"certificate": certificate} if certificate else {}), file)
-    Path(fresh).replace(folder / LOGIN_FILE)
+    login = {"address": address, "token": token}
+    if certificate:
+        login["certificate"] = certificate
+    draft = folder / f"{LOGIN_FILE}.{uuid.uuid4().hex}"
+    write_whole(folder / LOGIN_FILE, json.dumps(login).encode(), draft=draft, mode=0o600)
 
 
 def _stored_login(folder: Path) -> Found | None:

@@ -9,6 +9,8 @@ import signal
 import time
 from collections.abc import Collection, Iterator
 
+from keepstep.protocol.process_stat import read_process_stat
+
 _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
 
 
@@ -71,7 +73,6 @@ def descendants(pid: int) -> list[int]:
 def os_state(pid: int) -> str | None:
     """Return the state in /proc (R, S, D, T or Z); None if the process is gone."""
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            return chr(file.read().rsplit(b")", 1)[1].split()[0][0])
-    except (OSError, IndexError):
+        return read_process_stat(pid).state
+    except OSError:
         return None

@@ -15,6 +15,7 @@ from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from keepstep.launcher.process_tree import descendants, os_state, send_signal
+from keepstep.protocol.process_stat import read_process_stat
 
 SHELLS = ("sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "fish", "busybox")
 READER_POLLS = 20  # a process that reads from a pipe gets a second to end by itself after the last writer has ended
@@ -113,8 +114,7 @@ def read_process(pid: int) -> Process | None:
     try:
         with open(f"/proc/{pid}/cmdline", "rb") as file:
             command = file.read()
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            forked = bool(int(file.read().rsplit(b")", 1)[1].split()[6]) & _NOT_EXECUTED)
+        forked = bool(read_process_stat(pid).flags & _NOT_EXECUTED)
         with open(f"/proc/{pid}/status") as file:
             status = dict(line.split(":", 1) for line in file)
     except OSError:

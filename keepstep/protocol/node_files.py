@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -180,10 +181,24 @@ def open_own(file: Path | str, flags: int) -> int:
     return opened
 
 
-def write_whole(file: Path, data: bytes) -> None:
-    """Replace a file so that readers see the old or the new content. The file must have only one writer. Raises OSError."""
-    fresh = file.with_suffix(".new")
-    fresh.unlink(missing_ok=True)
-    with open(fresh, "xb") as opened:  # so that it follows no planted link
+def write_whole(
+    file: Path,
+    data: bytes,
+    *,
+    draft: Path | None = None,
+    mode: int = 0o666,
+    fsync: bool = False,
+) -> None:
+    """Replace a file so that readers see the old or the new content. Raises OSError.
+
+    The data goes to ``draft`` first. If a file has several writers, each must name its own.
+    The umask applies to ``mode``. With ``fsync``, the data is on disk before it gets its name.
+    """
+    draft = draft or file.with_suffix(".new")
+    draft.unlink(missing_ok=True)
+    with open(draft, "xb", opener=partial(os.open, mode=mode)) as opened:  # "x" follows no link
         opened.write(data)
-    fresh.replace(file)
+        if fsync:
+            opened.flush()
+            os.fsync(opened.fileno())
+    draft.replace(file)

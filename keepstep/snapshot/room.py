@@ -22,17 +22,12 @@ _NAMES = (
 )
 
 
-def free_bytes(shm: Path, evict: bool = False) -> int:
+def free_bytes(shm: Path, evict: bool = False, *, skip_own_cgroup: bool = False) -> int:
     """Return how many bytes can be added to ``shm`` now. Raises OSError if it does not exist.
 
-    ``evict``: also count the cached files that a cgroup still uses, which it would then have to read again."""
-    return min([shutil.disk_usage(shm).free, *_of_machine(), *_of_groups(evict)])
-
-
-def free_bytes_of_others(shm: Path) -> int:
-    """Like ``free_bytes``, without the limit of this process's innermost cgroup. Raises OSError."""
-    above = [left for folder in memory_groups(os.getpid())[1:] for left in _left(folder, evict=False)]
-    return min([shutil.disk_usage(shm).free, *_of_machine(), *above])
+    ``evict``: also count the cached files that a cgroup still uses, which it would then have to read again.
+    ``skip_own_cgroup``: ignore the limit of this process's innermost cgroup."""
+    return min([shutil.disk_usage(shm).free, *_of_machine(), *_of_groups(evict, skip_own_cgroup)])
 
 
 def free_memory() -> int:
@@ -67,8 +62,11 @@ def _of_machine(field: str = "MemAvailable") -> list[int]:
     return []
 
 
-def _of_groups(evict: bool) -> list[int]:
-    return [left for folder in memory_groups(os.getpid()) for left in _left(folder, evict)]
+def _of_groups(evict: bool, skip_own_cgroup: bool = False) -> list[int]:
+    folders = memory_groups(os.getpid())
+    if skip_own_cgroup:
+        folders = folders[1:]
+    return [left for folder in folders for left in _left(folder, evict)]
 
 
 def _left(folder: Path, evict: bool) -> list[int]:

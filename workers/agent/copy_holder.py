@@ -13,11 +13,12 @@ import os
 import time
 import uuid
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from keepstep.snapshot.format import NodeShare
 from keepstep.snapshot.reclaiming import REQUEST, WAIT_S, listen_for_jobs
-from keepstep.snapshot.room import free_bytes, free_bytes_of_others, fullest_percent
+from keepstep.snapshot.room import free_bytes, fullest_percent
 from keepstep.snapshot.slots import copy_path, slot_path
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.isolation import isolate
@@ -57,7 +58,7 @@ class CopyHolder:
         self._mark = node_mark(spec.key, place.index, owner)
         resources = replace(spec.resources, memory_gb=MEMORY_FACTOR * spec.resources.memory_gb)
         isolation = isolate(replace(spec, resources=resources), self._mark)
-        self._count_room = free_bytes_of_others if isolation.cgroups else free_bytes
+        self._count_room = partial(free_bytes, skip_own_cgroup=bool(isolation.cgroups))
         self._problem = isolation.problem
         self.shm = own(SHM) / self._mark
         self.keeper = StateKeeper(self.shm, isolation.key)

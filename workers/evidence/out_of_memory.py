@@ -10,6 +10,7 @@ import contextlib
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from keepstep.protocol.process_stat import read_process_stat
 from keepstep.snapshot import cgroups
 from keepstep.snapshot.cgroups import counter, memory_folder
 
@@ -51,8 +52,8 @@ def _read_membership(pid: int) -> bytes:
 def is_exiting(pid: int) -> bool:
     """Return whether the process is gone or exiting. The kernel then shows it in the root cgroup instead of its own."""
     try:
-        flags = int(Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[6])
-    except (OSError, IndexError):
+        flags = read_process_stat(pid).flags
+    except OSError:
         return True
     return bool(flags & _PF_EXITING)
 

@@ -8,18 +8,17 @@ must also be read while the rank runs.
 from __future__ import annotations
 
 import contextlib
-import os
 import time
 from dataclasses import dataclass, field
 
 from keepstep.launcher.process_tree import descendants
+from keepstep.protocol.process_stat import read_process_stat
 from workers.evidence.out_of_memory import MemoryWatch, oom_killed, watch_memory
 from workers.evidence.output_progress import OutputWatch
 
 SAMPLE_INTERVAL_S = 0.2  # each sample reads several files in /proc
 WATCH_OUTPUT_S = 0.5  # output matters only after this long without a step
 BUSY_SHARE = 0.02  # of one core; idle threads use less
-_TICKS = os.sysconf("SC_CLK_TCK")
 
 
 @dataclass
@@ -90,7 +89,6 @@ def cpu_seconds(pid: int) -> float:
     """Return the CPU time, in seconds, that a process and its descendants have used."""
     total = 0.0
     for one in (pid, *descendants(pid)):
-        with contextlib.suppress(OSError, IndexError, ValueError), open(f"/proc/{one}/stat", "rb") as file:
-            words = file.read().rsplit(b")", 1)[1].split()
-            total += (int(words[11]) + int(words[12])) / _TICKS
+        with contextlib.suppress(OSError):
+            total += read_process_stat(one).cpu_seconds
     return total

@@ -23,6 +23,7 @@ from concurrent import futures
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from keepstep.protocol.node_files import write_whole
 from workers.system.background import start_thread
 from workers.system.private_files import is_own_folder, make_private
 
@@ -182,9 +183,8 @@ class NodeCache:
     def _write_mark(self, name: str, size: int | None) -> dict[str, object]:
         """``size``: None until the folder is on disk."""
         mark: dict[str, object] = {"bytes": size, "boot": _boot(), "id": uuid.uuid4().hex}
-        new = self.root / f"{name}.complete-{mark['id']}"
-        new.write_text(json.dumps(mark))
-        new.rename(self.root / f"{name}.complete")
+        draft = self.root / f"{name}.complete-{mark['id']}"
+        write_whole(self.root / f"{name}.complete", json.dumps(mark).encode(), draft=draft)
         return mark
 
     def _used_at(self, name: str) -> float:

@@ -15,6 +15,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from keepstep.protocol.node_files import write_whole
+
 OTHERS, STRANGERS = 0o077, 0o007  # all but the owner; all but the owner and the group
 ROOTS_PREFIX = "keepstep-0"  # of root's folders in /dev/shm, /tmp and /var/tmp
 CLAIM_TRIES = 100
@@ -29,13 +31,7 @@ def private_file(path: str, flags: int) -> int:
 
 def replace_private(path: Path, content: bytes) -> None:
     """Replace a file in a private folder atomically and durably. Only its owner can read it. Raises OSError."""
-    fresh = path.with_name(f"{path.name}.tmp")
-    fresh.unlink(missing_ok=True)
-    with open(fresh, "xb", opener=private_file) as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    fresh.replace(path)
+    write_whole(path, content, draft=path.with_name(f"{path.name}.tmp"), mode=0o600, fsync=True)
     folder = os.open(path.parent, os.O_RDONLY)
     try:
         with suppress(OSError):  # not every file system can sync a folder

@@ -17,6 +17,7 @@ from typing import Any
 import jax
 
 from keepstep.patches.jax import COMPILE_CACHE
+from keepstep.protocol.node_files import write_whole
 
 MAX_BYTES = 2 << 30  # a script with ever new shapes must not fill the storage
 CHECKSUM_BYTES = 4
@@ -52,8 +53,7 @@ class FileCache:
             return
         partial = self._path / f".{uuid.uuid4().hex}"
         try:
-            partial.write_bytes(value)
-            partial.replace(self._path / key)
+            write_whole(self._path / key, value, draft=partial)
             self._room -= len(value)
         finally:
             partial.unlink(missing_ok=True)

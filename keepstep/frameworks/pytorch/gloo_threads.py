@@ -10,6 +10,8 @@ import contextlib
 import time
 from pathlib import Path
 
+from keepstep.protocol.process_stat import parse_process_stat
+
 POLL_S = 0.002
 LIMIT_S = 2.0
 
@@ -17,17 +19,19 @@ LIMIT_S = 2.0
 def wait_until_idle() -> None:
     """Release the GIL until gloo's threads sleep, at most for LIMIT_S."""
     deadline = time.monotonic() + LIMIT_S
-    before: list[bytes] = []
+    before: list[str] = []
     while (states := _states()) and time.monotonic() < deadline:
-        if states == before and b"R" not in states:  # twice, because a thread also sleeps while it waits for the GIL
+        if states == before and "R" not in states:  # twice, because a thread also sleeps while it waits for the GIL
             return
         before = states
         time.sleep(POLL_S)
 
 
-def _states() -> list[bytes]:
+def _states() -> list[str]:
     found = []
     for file in Path("/proc/self/task").glob("*/stat"):
         with contextlib.suppress(OSError):
-            found.append(file.read_bytes().partition(b"(pt_gloo_runloop) ")[2][:1])
-    return [state for state in found if state]
+            thread = parse_process_stat(file.read_bytes())
+            if thread.name == b"pt_gloo_runloop":
+                found.append(thread.state)
+    return found

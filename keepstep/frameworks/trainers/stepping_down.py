@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from keepstep.frameworks.trainers.support import next_training_key
 from keepstep.patches.patch import PatchMismatch
+from keepstep.protocol.node_files import write_whole
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.protection import ProtectionReport
 from keepstep.protocol.rank_config import read_environment
@@ -83,8 +84,8 @@ class StepDown:
             draft = self._file.with_suffix(f".{os.environ.get('KEEPSTEP_RANK', 0)}")
             with suppress(OSError):  # a restart then tries snapshots again
                 draft.parent.mkdir(exist_ok=True)
-                draft.write_text(json.dumps([self._start, asdict(abandonment)]))
-                draft.replace(self._file)
+                text = json.dumps([self._start, asdict(abandonment)])
+                write_whole(self._file, text.encode(), draft=draft)
 
     def recall(self) -> Abandonment | None:
         """Return what this training has recorded before the restart. Ranks on other nodes may not find it."""

@@ -24,6 +24,7 @@ from keepstep.frameworks.trackers.identity import is_restart
 from keepstep.frameworks.trainers.stepping_down import StepDown, note_own_resume
 from keepstep.frameworks.trainers.support import Unsupported
 from keepstep.patches.transformers import OWN_CHECKPOINTS
+from keepstep.protocol.node_files import write_whole
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.stages.hyperparameters import Hyperparameters
 from keepstep.stages.keys import stable_words
@@ -140,8 +141,8 @@ class _EarlierFolders:
     def record(self) -> None:
         draft = self._file.with_suffix(f".{os.environ.get('KEEPSTEP_RANK', 0)}")
         try:
-            draft.write_text(json.dumps([self._writer, [*self.paths, self._folder]]))
-            draft.replace(self._file)
+            text = json.dumps([self._writer, [*self.paths, self._folder]])
+            write_whole(self._file, text.encode(), draft=draft)
         except OSError as error:
             print(f"keepstep: A restart needs the same output_dir, because KeepStep cannot write {self._file}: {error}", flush=True)
 
