@@ -121,7 +121,6 @@ NODE_LACKS_GPUS = "The node's GPU driver fails"
 KEEPSTEP = Source("keepstep/accelerators/presence.py", "", _texts(Fault.HARDWARE, NODE_LACKS_GPUS))
 
 # Parts of the lines with which a library ends a process.
-ABORTED_BY_JAX = "JAX distributed service detected fatal errors"
 ABORTED_BY_GLOO = "throwing an instance of 'gloo::IoException'"  # after it loses one peer, on the unfinished write to another
 _ABORTS = ("watchdog thread terminated with exception: ", "Terminating the process after attempting to dump debug info", "  what():  ")
 CUDA_ABORTS = (*_ABORTS, "] Assertion `", "Error polling for event status: ")

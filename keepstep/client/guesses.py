@@ -13,12 +13,7 @@ from keepstep.launcher.import_scan import IMPORTS, ImportScan
 from keepstep.launcher.translation import find_tool
 
 OWN_MODULES = {row.module: name for name, row in BASES.items() if row.module}
-LIBRARIES = {  # they count only if the script imports no framework itself
-    **dict.fromkeys(("transformers", "lightning", "pytorch_lightning", "accelerate", "trl", "peft", "diffusers", "timm"), "pytorch"),
-    "sentence_transformers": "pytorch",
-    **dict.fromkeys(("keras", "tf_keras"), "tensorflow"),
-    **dict.fromkeys(("flax", "optax"), "jax"),
-}
+LIBRARIES = {library: name for name, row in BASES.items() for library in row.implied_by}
 
 
 def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]:

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from keepstep.frameworks.settings import Settings
 
@@ -197,6 +197,13 @@ class Adapter(ABC):
         """Return the size of all trainable parameters after a trial's first step, if certain."""
         return None
 
+    def open_all_reduce(self) -> AllReduce | None:
+        """Return an all-reduce with which a probe times the network. None without collectives.
+
+        It must use the same devices and the same library as training.
+        """
+        return None
+
     def communicates(self) -> bool:
         """Return whether devices may train together, with collectives that only a profile shows.
 
@@ -262,3 +269,13 @@ class Gate(Protocol):
 
     def before_capture(self) -> None:
         """Return once no other thread uses the device."""
+
+
+class Prepared(NamedTuple):
+    """An all-reduce that is ready to run."""
+
+    run: Callable[[], Any]  # sums the array over all ranks, and waits for the result
+    read: Callable[[Any], Any]  # converts that result to NumPy
+
+
+AllReduce = Callable[[Any], Prepared]  # puts a float32 vector on this rank's devices

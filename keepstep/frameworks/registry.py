@@ -1,4 +1,4 @@
-"""The table of frameworks: whatever depends on a framework's name stands in its row. Importing it loads no framework."""
+"""The table of frameworks: one row of facts for each. Importing it loads no framework."""
 
 from __future__ import annotations
 
@@ -30,6 +30,26 @@ class Strategy:
 
 
 @dataclass(frozen=True)
+class FrameworkErrors:
+    """Parts of a framework's error messages. They apply to all jobs: a plain one may use it too."""
+
+    lost_peer: tuple[str, ...] = ()  # another rank has failed first
+    lost_peer_aborts: tuple[str, ...] = ()  # the same, printed before it aborts the process
+    out_of_memory: tuple[str, ...] = ()
+    out_of_memory_types: tuple[str, ...] = ()  # whole names of exception classes
+    child_killed: tuple[str, ...] = ()  # a signal has killed a worker of a data loader
+
+
+@dataclass(frozen=True)
+class BottleneckAdvice:
+    """What to tell a user whose job waits for data, or whose waits KeepStep cannot see."""
+
+    faster_data: str = "Load the next batch in the background, or move the files to local disk."
+    measure_data: str = "Wrap the data source of your loop: `for batch in keepstep.data.timed(source)`."
+    measure_communication: str = "Compare the step time with that of a single rank."
+
+
+@dataclass(frozen=True)
 class FrameworkSpec:
     """A row. Only ``strategies`` is required."""
 
@@ -37,8 +57,12 @@ class FrameworkSpec:
     title: str = ""  # its name in a sentence
     adapter: str | None = None  # "module:class" of an ``Adapter``
     module: str | None = None  # a script that has imported it uses this framework
+    implied_by: tuple[str, ...] = ()  # libraries that suggest it, if a script imports no framework
     extra: str | None = None  # keepstep[extra] installs it
     preload: tuple[str, ...] = ()  # modules that the launcher imports before it forks ranks
+    # Libraries that the launcher also preloads if the program imports them. They must do no harm
+    # to a program that never reaches that import.
+    preloadable: tuple[str, ...] = ()
     after_fork: str | None = None  # "module:function" that renews, for each job, what the import in a warm launcher has fixed
     rendezvous_store: bool = False  # torch's store listens before the ranks start
     environment: Mapping[str, str] = field(default_factory=dict)  # defaults for the ranks of every job: plain ones may use it too
@@ -53,6 +77,8 @@ class FrameworkSpec:
     may_wait: tuple[str, ...] = ()
     shared_gpus: str = ""  # shown for a job with more ranks than GPUs
     runtime: str | None = None  # part of the path of a native library that runs collectives without a Python frame
+    errors: FrameworkErrors = FrameworkErrors()
+    advice: BottleneckAdvice = BottleneckAdvice()
     # Only for a trainer.
     base: str | None = None  # the framework that it runs on. They share a warm launcher
     packages: tuple[str, ...] = ()  # that a runtime needs besides ``module``
@@ -61,6 +87,8 @@ class FrameworkSpec:
 
 KERAS_3_FIT = "Keras 3 cannot run `model.fit` on several workers. Use `import tf_keras as keras`, or write your own training loop"
 FIT_CAVEAT = "On several workers, `model.fit` needs `import tf_keras as keras`. Ignore this if your script has that line, or its own loop"
+ABORTED_BY_JAX = "JAX distributed service detected fatal errors"
+_MEASURE_IN_TRIAL = "Run `keepstep study preflight`, which measures it in a short trial. If that cannot, run `keepstep profile`."
 
 
 def tf_config(peers: Sequence[str], rank: int, roles: Sequence[str] = ()) -> dict[str, str]:
@@ -79,6 +107,17 @@ BASES = {
         title="PyTorch",
         adapter="keepstep.frameworks.pytorch.adapter:Torch",
         module="torch",
+        implied_by=(
+            "accelerate",
+            "diffusers",
+            "lightning",
+            "peft",
+            "pytorch_lightning",
+            "sentence_transformers",
+            "timm",
+            "transformers",
+            "trl",
+        ),
         extra="torch",
         preload=(
             "torch",
@@ -91,6 +130,20 @@ BASES = {
             "keepstep.frameworks.pytorch.group",
             "keepstep.frameworks.launch_tools",
             "keepstep.run",
+        ),
+        preloadable=(
+            "accelerate",
+            "datasets",
+            "deepspeed",
+            "evaluate",
+            "lightning",
+            "peft",
+            "pytorch_lightning",
+            "torchtitan",
+            "transformers",
+            "trl",
+            "keepstep.lightning",
+            "keepstep.transformers",
         ),
         after_fork="torch:init_num_threads",
         rendezvous_store=True,
@@ -105,6 +158,16 @@ BASES = {
         ),
         may_wait=("(torch/distributed/", "(torch/cuda/nccl.py"),
         shared_gpus="NCCL refuses that. Lower processes_per_node or raise gpus_per_node, unless your script creates a gloo group itself",
+        errors=FrameworkErrors(
+            lost_peer=("Socket Timeout", "failed to recv, got 0 bytes"),
+            out_of_memory=("can't allocate memory",),
+            out_of_memory_types=("OutOfMemoryError",),
+            child_killed=("is killed by signal", "exited unexpectedly"),
+        ),
+        advice=BottleneckAdvice(
+            faster_data="Raise the DataLoader's num_workers (up to one per free core), or move the files to local disk.",
+            measure_communication="Pass the DDP or FSDP module to run.restore. If you use neither, run `keepstep profile`.",
+        ),
     ),
     "tensorflow": FrameworkSpec(
         strategies=(
@@ -121,6 +184,7 @@ BASES = {
         title="TensorFlow",
         adapter="keepstep.frameworks.tensorflow.adapter:TensorFlow",
         module="tensorflow",
+        implied_by=("keras", "tf_keras"),
         extra="tensorflow",
         preload=("tensorflow", "keras", "keepstep.frameworks.tensorflow.adapter", "keepstep.run", "keepstep.keras"),
         environment={"TF_CPP_MIN_LOG_LEVEL": "2"},
@@ -128,18 +192,37 @@ BASES = {
         read_at_import={"tensorflow": ("TF_", "TF2_"), "keras": ("KERAS_",)},
         read_later=("TF_CPP_MIN_LOG_LEVEL", "TF_CPP_MAX_VLOG_LEVEL", "TF_FORCE_GPU_ALLOW_GROWTH", "TF_GPU_ALLOCATOR"),
         may_wait=("(tensorflow/python/eager/execute.py", "(tensorflow/python/eager/context.py"),
+        errors=FrameworkErrors(
+            lost_peer=(
+                "GRPC error information from remote target /job:worker",
+                "GRPC error information from remote target /job:ps",
+            ),
+            out_of_memory_types=("ResourceExhaustedError",),
+        ),
+        advice=BottleneckAdvice(
+            faster_data="Pass num_parallel_calls to the dataset's map and end it with prefetch, or move the files to local disk.",
+            measure_data="Run `keepstep profile`, and look at IteratorGetNext. In your own loop, wrap the dataset in keepstep.data.timed.",
+            measure_communication=_MEASURE_IN_TRIAL,
+        ),
     ),
     "jax": FrameworkSpec(
         strategies=(Strategy("data_parallel", peer_variables=jax_variables),),
         title="JAX",
         adapter="keepstep.frameworks.jax.adapter:Jax",
         module="jax",
+        implied_by=("flax", "optax"),
         extra="jax",
         preload=("jax", "jax.experimental.multihost_utils", "keepstep.frameworks.jax.adapter", "keepstep.data", "numpy.random"),
+        preloadable=("datasets", "flax", "optax"),
         reserved=("JAX_COORDINATOR_ADDRESS", "JAX_PROCESS_ID", "JAX_NUM_PROCESSES"),
         read_at_import={"jax": ("JAX_",)},
         may_wait=("(jax/experimental/multihost_utils.py", "(jax/_src/array.py", "block_until_ready (jax/", "(keepstep/frameworks/jax"),
         runtime="/jaxlib/",
+        errors=FrameworkErrors(
+            lost_peer=("Gloo context initialization failed",),
+            lost_peer_aborts=(ABORTED_BY_JAX,),
+        ),
+        advice=BottleneckAdvice(measure_communication=_MEASURE_IN_TRIAL),
     ),
     "plain": FrameworkSpec(strategies=(Strategy(None),), adapter="keepstep.frameworks.plain:Plain"),
 }
@@ -155,6 +238,7 @@ FRAMEWORKS = BASES | {
     "lightning": replace(_TRAINER, title="Lightning", extra="lightning", packages=("lightning",), libraries=("keepstep.lightning",)),
 }
 WARMABLE = tuple(name for name, row in BASES.items() if row.preload)  # a node can keep a warm launcher for these
+LOST_PEER_ABORTS = tuple(text for row in BASES.values() for text in row.errors.lost_peer_aborts)
 
 
 def base_of(framework: str) -> str:

@@ -17,18 +17,15 @@ from importlib.util import find_spec
 from itertools import chain, groupby
 from pathlib import Path
 
+from keepstep.frameworks.registry import BASES
 from keepstep.launcher.cold_start import READ_LATER, own_folders, shadowed_module
 from keepstep.launcher.import_scan import IMPORTS, ImportScan
 from keepstep.launcher.side_effects import in_fork, recording_reads
 from keepstep.launcher.started_device import started_device
 from keepstep.rank.program import Program
 
-# By framework: libraries that do no harm to a program that never reaches their import.
-KNOWN = {
-    "torch": {"accelerate", "datasets", "deepspeed", "evaluate", "lightning", "peft", "pytorch_lightning", "transformers", "trl"}
-    | {"torchtitan", "keepstep.lightning", "keepstep.transformers"},
-    "jax": {"datasets", "flax", "optax"},
-}
+# The libraries that we may preload, by their framework's module.
+KNOWN = {row.module: row.preloadable for row in BASES.values() if row.module and row.preloadable}
 # Modules that a library imports only when it is used. DeepSpeed's optimizers call torch.compile, which imports for seconds.
 USED_LATER = {
     "transformers.trainer": ("deepspeed", "keepstep.transformers"),

@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import keepstep
-from keepstep.probe.collectives import all_reduce_of
 from keepstep.probe.files import measure_files
 from keepstep.probe.network import measure_network
 from keepstep.protocol.rank_config import read_environment
@@ -18,7 +17,7 @@ from keepstep.snapshot.room import free_bytes
 def main() -> None:
     environment, run = read_environment(), keepstep.start()
     free = free_bytes(environment.shm or Path("/dev/shm"))
-    all_reduce = all_reduce_of(environment.framework, run) if run.world_size > 1 else None
+    all_reduce = run._session.framework.open_all_reduce() if run.world_size > 1 else None
     probe = replace(measure_files(Path.cwd()) if run.rank == 0 else Probe(), ranks=run.world_size)
     if all_reduce:
         latency, bandwidth = measure_network(all_reduce, run.rank, run.world_size)

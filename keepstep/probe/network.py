@@ -5,12 +5,13 @@ All ranks must run the same collectives. So each decision rests on times that th
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from statistics import median
 from time import perf_counter
 
 import numpy as np
 
-from keepstep.probe.collectives import AllReduce, gather
+from keepstep.frameworks.base import AllReduce
 
 SIZES = tuple(4**power for power in range(8, 14))  # bytes, 64 KiB to 64 MiB
 LONG_ENOUGH_S = 0.15  # beyond the latency. The next size would take four times as long
@@ -45,3 +46,12 @@ def measure_network(all_reduce: AllReduce, rank: int, ranks: int) -> tuple[float
         if is_last:
             break
     return latency, size * 2 * (ranks - 1) / ranks / (seconds - latency) if seconds >= 2 * latency else None
+
+
+def gather(all_reduce: AllReduce, rank: int, ranks: int, own: Sequence[float]) -> list[list[float]]:
+    """Return the numbers of all ranks, with the precision of float32."""
+    table = np.zeros((ranks, len(own)), np.float32)
+    table[rank] = own
+    run, read = all_reduce(table.ravel())
+    rows: list[list[float]] = read(run()).reshape(table.shape).tolist()
+    return rows

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from statistics import median, median_low
 
-from keepstep.frameworks.registry import base_of
+from keepstep.frameworks.registry import FRAMEWORKS, BottleneckAdvice
 from keepstep.protocol.report import ENOUGH_STEPS, StepTimes
 from keepstep.units import format_duration, format_percent
 from orchestrator.core.ledger.totals import USE_ALL_GPUS
@@ -31,23 +31,6 @@ THRESHOLDS = {
     BottleneckKind.COMMUNICATION: 0.10,
     BottleneckKind.CHECKPOINT: 0.05,  # well above the 1 % that automatic snapshots aim for
     BottleneckKind.SLOW_RANK: 0.10,
-}
-IN_TRIALS = "Run `keepstep study preflight`, which measures it in a short trial. If that cannot, run `keepstep profile`."
-# Advice by framework. None: any other.
-FASTER_DATA = {
-    "pytorch": "Raise the DataLoader's num_workers (up to one per free core), or move the files to local disk.",
-    "tensorflow": "Pass num_parallel_calls to the dataset's map and end it with prefetch, or move the files to local disk.",
-    None: "Load the next batch in the background, or move the files to local disk.",
-}
-MEASURE_DATA = {
-    "tensorflow": "Run `keepstep profile`, and look at IteratorGetNext. In your own loop, wrap the dataset in keepstep.data.timed.",
-    None: "Wrap the data source of your loop: `for batch in keepstep.data.timed(source)`.",
-}
-MEASURE_COMMUNICATION = {
-    "pytorch": "Pass the DDP or FSDP module to run.restore. If you use neither, run `keepstep profile`.",
-    "tensorflow": IN_TRIALS,
-    "jax": IN_TRIALS,
-    None: "Compare the step time with that of a single rank.",
 }
 
 
@@ -107,9 +90,9 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> Bottleneck:
     if found := [loss for loss in losses if (loss.share or 0.0) >= THRESHOLDS[loss.kind]]:
         return max(found, key=lambda loss: loss.share or 0.0)
     if any(one.data_wait is None for one in times):
-        return _missing("data", advice_for(MEASURE_DATA, spec))
+        return _missing("data", advice_for(spec).measure_data)
     if not sees_waits:
-        return _missing("communication", advice_for(MEASURE_COMMUNICATION, spec))
+        return _missing("communication", advice_for(spec).measure_communication)
     share = min(1.0, median(step.compute for step in steps) / seconds)
     message = f"Computing takes {format_percent(share)} of each step. Little time is lost to waiting."
     return Bottleneck(BottleneckKind.COMPUTE, message, _advise_on_size(attempt, spec), share)
@@ -126,7 +109,7 @@ def _advise_on_size(attempt: Attempt | None, spec: JobSpec) -> str:
 
 
 def _data(share: float, spec: JobSpec) -> Bottleneck:
-    return _loss(BottleneckKind.DATA, "Waiting for data", share, advice_for(FASTER_DATA, spec))
+    return _loss(BottleneckKind.DATA, "Waiting for data", share, advice_for(spec).faster_data)
 
 
 def _communication(share: float) -> Bottleneck:
@@ -177,5 +160,5 @@ def _missing(signal: str, advice: str) -> Bottleneck:
     return Bottleneck(BottleneckKind.UNKNOWN, message, advice)
 
 
-def advice_for(table: dict[str | None, str], spec: JobSpec) -> str:
-    return table.get(base_of(spec.framework), table[None])
+def advice_for(spec: JobSpec) -> BottleneckAdvice:
+    return FRAMEWORKS[spec.framework].advice

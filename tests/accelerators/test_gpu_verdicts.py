@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from keepstep.accelerators import error_texts as texts
-from keepstep.accelerators.error_texts import ABORTED_BY_JAX, ErrorText, Fault
+from keepstep.accelerators.error_texts import ErrorText, Fault
 from keepstep.accelerators.vendors import VENDORS
+from keepstep.frameworks.registry import ABORTED_BY_JAX
 from keepstep.protocol.report import ErrorReport
 from tests.workers.make import NOW, PEER_GONE, ended, error, group, look, rank, spec, status
 from workers.contract.messages import FollowUp, Outcome, RankReport

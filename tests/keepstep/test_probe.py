@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from keepstep.probe.collectives import Prepared
+from keepstep.frameworks.base import Prepared
 from keepstep.probe.files import measure_files
 from keepstep.probe.network import measure_network
 from keepstep.protocol.trial_facts import FACTS_MARK, PROBE_MARK, Probe, TrialFacts, combine_probes, read_facts, read_probe, to_line

@@ -5,15 +5,16 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from keepstep.accelerators.error_texts import ABORTED_BY_GLOO, ABORTED_BY_JAX
+from keepstep.accelerators.error_texts import ABORTED_BY_GLOO
 from keepstep.accelerators.vendors import VENDORS
+from keepstep.frameworks.registry import LOST_PEER_ABORTS
 
 BEFORE, AFTER = 400, 1000  # bytes kept around a marker
 LINE_CHARS = 500
 RECENT_S = 60.0  # an older line did not end the rank
 SURVIVED_S = 1.0  # nor did one that a step followed this much later
 _RAISED = b"Error: "
-_LOST_PEER = (ABORTED_BY_GLOO.encode(), ABORTED_BY_JAX.encode())
+_LOST_PEER = tuple(text.encode() for text in (ABORTED_BY_GLOO, *LOST_PEER_ABORTS))
 _GPU_ERRORS = (*dict.fromkeys(marker.encode() for vendor in VENDORS for marker in vendor.aborts), _RAISED)
 _EXCEPTION = re.compile(rb"^(?:\[rank\d+\]: )?(?:\w+\.)*[A-Z]\w*Error: ", re.MULTILINE)  # the end of a traceback
 

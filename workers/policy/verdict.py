@@ -10,39 +10,43 @@ import signal as signals
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from keepstep.accelerators.error_texts import ABORTED_BY_GLOO, ABORTED_BY_JAX, Fault
+from keepstep.accelerators.error_texts import ABORTED_BY_GLOO, Fault
 from keepstep.accelerators.faults import Finding
-from keepstep.frameworks.registry import KERAS_3_FIT
+from keepstep.frameworks.registry import BASES, KERAS_3_FIT, LOST_PEER_ABORTS
 from keepstep.snapshot.admission import UNPROTECTED, NoRoomForSnapshots
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy import gpu_faults
 from workers.policy.causes import Cause
 from workers.policy.gpu_faults import gpu_fault
 
-# What a rank reports when it loses a peer (gloo, TensorFlow, JAX). NCCL's words are in the vendors' table.
+_FRAMEWORK_ERRORS = [row.errors for row in BASES.values()]
+# What a rank reports when it loses a peer. The first texts come from what frameworks share:
+# sockets, gloo, gRPC and XLA. NCCL's words are in the vendors' table.
 SECONDARY = (
     "Connection closed by peer",
     "Connection reset by peer",
     "Connection refused",
     "connectFullMesh failed",
     "Broken pipe",
-    "Socket Timeout",
-    "failed to recv, got 0 bytes",
     "UNAVAILABLE: Socket closed",
-    "GRPC error information from remote target /job:worker",
-    "GRPC error information from remote target /job:ps",
     "CoordinationServiceError",
     "Timed out waiting",
-    "Gloo context initialization failed",
-    ABORTED_BY_JAX,
+    *(text for errors in _FRAMEWORK_ERRORS for text in errors.lost_peer),
+    *LOST_PEER_ABORTS,
 )
 # With these, a healthy worker reports an error in the chief's function. The gRPC codes mean: invalid argument, not found, permission
 # denied, out of memory, end of data, damaged data.
 REMOTE_OPERATION, REMOTE_USER_ERRORS = ("Detected at node",), tuple(f"grpc_status:{code}" for code in (3, 5, 7, 8, 11, 15))
 ADDRESS_IN_USE = ("EADDRINUSE", "Address already in use", "address already in use")
-OUT_OF_MEMORY_TYPES = ("MemoryError", "OutOfMemoryError", "ResourceExhaustedError")
-OUT_OF_MEMORY_WORDS = ("can't allocate memory", "RESOURCE_EXHAUSTED")
-CHILD_KILLED = ("is killed by signal", "exited unexpectedly")  # PyTorch's messages for a killed data loader worker
+OUT_OF_MEMORY_TYPES = (
+    "MemoryError",
+    *(name for errors in _FRAMEWORK_ERRORS for name in errors.out_of_memory_types),
+)
+OUT_OF_MEMORY_WORDS = (
+    "RESOURCE_EXHAUSTED",  # a status of gRPC and XLA
+    *(text for errors in _FRAMEWORK_ERRORS for text in errors.out_of_memory),
+)
+CHILD_KILLED = tuple(text for errors in _FRAMEWORK_ERRORS for text in errors.child_killed)
 DISK_FULL_WORDS = ("No space left on device", "Disk quota exceeded", "[Errno 28]", "[Errno 122]")
 # Errors that a full disk never causes.
 NEVER_DISK_FULL = (
@@ -100,7 +104,7 @@ def secondary(rank: RankReport) -> bool:
         vague = found.fault >= Fault.SYSTEM and any(words in _gpu_messages(rank) for words in SECONDARY)
         return vague or found.fault in gpu_faults.WAITED
     if _only_signal(rank):
-        return rank.signal == signals.SIGABRT and (_printed(rank, ABORTED_BY_JAX) or _printed(rank, ABORTED_BY_GLOO))
+        return rank.signal == signals.SIGABRT and _printed(rank, (ABORTED_BY_GLOO, *LOST_PEER_ABORTS))
     return _says(rank, SECONDARY) and not (rank.role and _says(rank, REMOTE_OPERATION) and _says(rank, REMOTE_USER_ERRORS))
 
 
@@ -168,7 +172,7 @@ def _early_exit(early: RankReport, victim: RankReport) -> Verdict:
 
 def _only_signal(rank: RankReport) -> bool:
     """Return whether a signal explains the rank's end. A crash that follows an exception does not."""
-    from_outside = rank.signal in KILLS or rank.drill is not None or _printed(rank, ABORTED_BY_JAX)
+    from_outside = rank.signal in KILLS or rank.drill is not None or _printed(rank, LOST_PEER_ABORTS)
     return rank.signal is not None and (rank.error is None or from_outside)
 
 
@@ -238,8 +242,8 @@ def _says(rank: RankReport, words: Sequence[str]) -> bool:
     return any(w in text for w in words)
 
 
-def _printed(rank: RankReport, words: str) -> bool:
-    return words in rank.tail or words in rank.last_words
+def _printed(rank: RankReport, texts: Sequence[str]) -> bool:
+    return any(text in rank.tail or text in rank.last_words for text in texts)
 
 
 def _gpu_messages(rank: RankReport) -> str:

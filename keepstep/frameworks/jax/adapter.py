@@ -19,6 +19,7 @@ from typing import Any
 import jax
 
 from keepstep.frameworks.arrays import NNX_CLASSES, is_a, is_array
+from keepstep.frameworks.base import AllReduce
 from keepstep.frameworks.exposed import STEP_MARK, Event
 from keepstep.frameworks.jax import group as jax_group
 from keepstep.frameworks.jax import measuring
@@ -189,6 +190,10 @@ class Jax(Plain):
         starts = [(jax.profiler, "start_trace"), (jax._src.profiler, "start_trace")]
         with jax.profiler.trace(folder, **options), stopping_before(PROFILER, stop, starts):
             yield
+
+    def open_all_reduce(self) -> AllReduce:
+        jax_group.connect_devices()
+        return measuring.prepare_all_reduce
 
     def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
         return measuring.gradient_bytes({name: part for name, part in parts.items() if _is_pytree(part)})

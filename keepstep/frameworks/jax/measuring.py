@@ -1,13 +1,18 @@
-"""What a trial measures in JAX: the size of the gradients, and the operations of a few steps."""
+"""What a trial measures in JAX: the size of gradients, operations, and an all-reduce."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import jax
+import numpy as np
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
+from keepstep.frameworks.base import Prepared
 from keepstep.frameworks.exposed import GPU, HOST, STEP_MARK, STREAM, Event
 
 MOMENTS = ("nu", "trace")  # fields of Optax's states that have one array for each trained parameter
@@ -53,3 +58,14 @@ def events(file: Path) -> Iterator[Event]:
 
 def _is_operation(event: Any) -> bool:
     return "::" not in event.name and any(name == "hlo_op" for name, _ in event.stats)
+
+
+def prepare_all_reduce(values: Any) -> Prepared:
+    """Put a float32 vector on this rank's devices, ready to be summed over all ranks."""
+    mesh = Mesh(jax.devices(), "all")
+    split = PartitionSpec("all")
+    local = jax.local_device_count()
+    copies = jax.make_array_from_process_local_data(NamedSharding(mesh, split), np.tile(values / local, local))
+    shard_map = getattr(jax, "shard_map", None) or import_module("jax.experimental.shard_map").shard_map
+    summed = jax.jit(shard_map(partial(jax.lax.psum, axis_name="all"), mesh=mesh, in_specs=split, out_specs=PartitionSpec()))
+    return Prepared(lambda: summed(copies).block_until_ready(), np.asarray)

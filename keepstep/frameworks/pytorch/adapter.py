@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from itertools import filterfalse
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 from keepstep.frameworks.arrays import is_a
-from keepstep.frameworks.base import Adapter, Gate
+from keepstep.frameworks.base import Adapter, AllReduce, Gate
 from keepstep.frameworks.in_place import is_tree
 from keepstep.frameworks.plain import (
     capture_part,
@@ -33,7 +34,7 @@ from keepstep.frameworks.plain import (
     seed_from,
     set_random_state,
 )
-from keepstep.frameworks.pytorch import gloo_threads, sizes
+from keepstep.frameworks.pytorch import gloo_threads, measuring, sizes
 from keepstep.frameworks.pytorch.accumulation import Windows, ranks_may_drift, reopen
 from keepstep.frameworks.pytorch.buckets import BucketOrder, bucket_orders
 from keepstep.frameworks.pytorch.changing import Form, Trainable, form_of_module, form_of_optimizer
@@ -327,6 +328,9 @@ class Torch(Adapter):
 
     def trace(self, folder: Path, stop: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
         return profiled(folder, stop)
+
+    def open_all_reduce(self) -> AllReduce:
+        return partial(measuring.prepare_all_reduce, self.device)
 
     def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
         return sizes.gradient_bytes(parts)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,7 @@ import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops as resources
 
 from keepstep.accelerators.presence import require_gpus
-from keepstep.frameworks.base import Adapter
+from keepstep.frameworks.base import Adapter, AllReduce
 from keepstep.frameworks.exposed import STEP_MARK, Event
 from keepstep.frameworks.plain import capture_part, derive_generators, derive_random, load_into, random_state, refuse, set_random_state
 from keepstep.frameworks.profilers import stopping_before
@@ -179,6 +179,9 @@ class TensorFlow(Adapter):
             yield
 
     trace_operations = trace  # by default, TensorFlow does not trace Python's calls
+
+    def open_all_reduce(self) -> AllReduce:
+        return partial(measuring.prepare_all_reduce, self.strategy)
 
     def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
         return measuring.gradient_bytes(parts.values(), len(set(map(id, self._optimizers))))

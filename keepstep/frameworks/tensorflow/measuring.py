@@ -1,4 +1,4 @@
-"""What a trial measures in TensorFlow: the size of the gradients, and the operations of a few steps."""
+"""What a trial measures in TensorFlow: the size of gradients, operations, and an all-reduce."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import tensorflow as tf
 
+from keepstep.frameworks.base import Prepared
 from keepstep.frameworks.exposed import GPU, HOST, STEP_MARK, STREAM, Event
 from keepstep.frameworks.tensorflow.keras_variables import unwrapped
 
@@ -49,3 +51,22 @@ def events(file: Path) -> Iterator[Event]:
 def _types(names: dict[int, str]) -> dict[int, str]:
     found = {number: match[1] for number, name in names.items() if (match := _OPERATION.fullmatch(name))}
     return {number: kind for number, kind in found.items() if not _ONLY_WAITS.fullmatch(kind)}
+
+
+def prepare_all_reduce(strategy: Any, values: Any) -> Prepared:
+    """Put a float32 vector on this rank's devices, ready to be summed over all ranks."""
+    local = len(strategy.extended.worker_devices)
+    copies = strategy.run(lambda: tf.identity(values / local))
+
+    def on_replica(copy: Any) -> Any:
+        total = tf.distribute.get_replica_context().all_reduce("SUM", tf.identity(copy))  # an argument has no device
+        return total, total[0]
+
+    graph = tf.function(lambda copies: strategy.experimental_local_results(strategy.run(on_replica, (copies,))), autograph=False)
+
+    def run() -> Any:
+        total, first = graph(copies)[0]
+        first.numpy()  # waits for the GPU
+        return total
+
+    return Prepared(run, np.asarray)

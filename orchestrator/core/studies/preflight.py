@@ -11,7 +11,7 @@ from keepstep.frameworks.registry import base_of
 from keepstep.protocol.trial_facts import PROBE_COMMAND, Probe, combine_probes
 from keepstep.reasons import EventReason, mark_source
 from keepstep.units import format_decimal_bytes, format_money, format_number
-from orchestrator.core.bottleneck import FASTER_DATA, MEASURE_DATA, THRESHOLDS, Bottleneck, BottleneckKind, advice_for, find_bottleneck
+from orchestrator.core.bottleneck import THRESHOLDS, Bottleneck, BottleneckKind, advice_for, find_bottleneck
 from orchestrator.core.cost_limits import round_limit_up
 from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.sets.findings import duration, findings, line, share, table
@@ -150,8 +150,8 @@ def _bottleneck(spec: JobSpec, trial: Trial, timed: Timing, probe: Probe) -> Bot
 
 def _data(spec: JobSpec, timed: Timing) -> Check:
     if (wait := timed.data_wait) is None:
-        return Check("data loading", "unknown", "KeepStep cannot see the script wait for data.", advice_for(MEASURE_DATA, spec))
-    return _check("data loading", _graded(wait), f"Waiting for data takes {share(wait)} of each step.", advice_for(FASTER_DATA, spec), wait)
+        return Check("data loading", "unknown", "KeepStep cannot see the script wait for data.", advice_for(spec).measure_data)
+    return _check("data loading", _graded(wait), f"Waiting for data takes {share(wait)} of each step.", advice_for(spec).faster_data, wait)
 
 
 def _files(probe: Probe, timed: Timing) -> Check:

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.accelerators.error_texts import ABORTED_BY_GLOO, ABORTED_BY_JAX
+from keepstep.accelerators.error_texts import ABORTED_BY_GLOO
+from keepstep.frameworks.registry import ABORTED_BY_JAX
 from keepstep.snapshot.slots import holdings
 from tests.workers.local_ranks import ranked
 from workers.policy.verdict import secondary

@@ -1,0 +1,22 @@
+"""The all-reduce with which a probe times the network in PyTorch."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from keepstep.frameworks.base import Prepared
+
+
+def prepare_all_reduce(device: Any, values: Any) -> Prepared:
+    """Put a float32 vector on this rank's devices, ready to be summed over all ranks."""
+    tensor = torch.from_numpy(values).to(device)
+
+    def run() -> Any:
+        torch.distributed.all_reduce(tensor)
+        if device.type != "cpu":
+            torch.accelerator.synchronize(device)
+        return tensor
+
+    return Prepared(run, lambda result: result.cpu().numpy())
