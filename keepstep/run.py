@@ -31,7 +31,8 @@ from keepstep.protocol.rank_config import RankConfig, read_environment
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.claim import RIVAL, claim
-from keepstep.rank.protection import COUNTING, step_down
+from keepstep.rank.protection import step_down
+from keepstep.rank.protection_reports import COUNTING
 from keepstep.rank.rivals import mark_rival
 from keepstep.rank.roles import serves
 from keepstep.rank.session import Session

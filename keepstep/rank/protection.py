@@ -1,40 +1,36 @@
-"""Tells the agent and the user when a training gets less protection than snapshots, and refuses it if the job demands more."""
+"""Steps a training down to less protection than snapshots, and tells the agent and the user."""
 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import sys
 import threading
-from dataclasses import asdict
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig, read_environment
-from keepstep.protocol.report import RankPhase
-from keepstep.protocol.status_page import StatusPage, StatusView
+from keepstep.protocol.status_page import StatusView
+from keepstep.rank.protection_reports import (
+    COUNTING,
+    FOLLOWS_STEP_DOWN,
+    is_reporting,
+    open_status_page,
+    publish_protection,
+    stepped_aside,
+)
 from keepstep.reasons import EventReason
 from keepstep.snapshot.tree import StateError
 
 if TYPE_CHECKING:
     from keepstep.rank.session import Session
     from keepstep.stages.sequence import Stages
-
-COUNTING = "keepstep.frameworks.pytorch.counting"  # loaded only with PyTorch
-FOLLOWS_STEP_DOWN = "follows_step_down"  # name of the attached state of a stage that comes after a training without snapshots
 STATE_IGNORED = (
     "KeepStep has saved step {step}, but this training would ignore that state and start over. {reason}. "
     "Use the script and the libraries that saved the state, or submit a new job"
 )
-_stepped_aside: set[int] = set()  # the kernel's ids of threads inside such a training; the status page shows another one
-
-
-class ProtectionTooLow(Exception):
-    """The job demands more protection than this training gets."""
 
 
 def step_down(report: ProtectionReport, has_abandoned: bool = False) -> None:
@@ -69,7 +65,7 @@ def step_aside(report: ProtectionReport) -> None:
     if report.level.is_below(environment.min_protection):
         mark_rival()  # so that the other one does not withdraw the refusal
     publish_protection(environment, report)
-    _stepped_aside.add(threading.get_native_id())
+    stepped_aside.add(threading.get_native_id())
     text = f"A training has no snapshots, and its protection is {report.level}. {report.text}"
     leave_note(environment.shm, environment.place.rank, EventReason.SNAPSHOTS_DEGRADED, text, text)
     if report.level is ProtectionLevel.NONE and environment.restore:  # the coordinator sees only the other training
@@ -89,25 +85,20 @@ def _mark_if_beside(environment: RankConfig) -> bool:
         return True
     with contextlib.suppress(OSError):
         status = _read_status(environment)
-        if _is_reporting(status) and not status.has_left_trainer:
+        if is_reporting(status) and not status.has_left_trainer:
             mark_rival()
             return True
     return is_rival()
 
 
-def _open_status_page(environment: RankConfig) -> contextlib.closing[StatusPage]:
-    assert environment.shm is not None
-    return contextlib.closing(StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank)))
-
-
 def _read_status(environment: RankConfig) -> StatusView:
-    with _open_status_page(environment) as board:
+    with open_status_page(environment) as board:
         return board.read()
 
 
 def leave_trainer() -> None:
     """Call it when ``fit`` or ``train`` has returned. A script without KeepStep's calls may then be silent for any time."""
-    _stepped_aside.discard(threading.get_native_id())
+    stepped_aside.discard(threading.get_native_id())
     if session := _find_session():
         if session.is_unasked:
             session.release_parts()
@@ -120,13 +111,13 @@ def leave_trainer() -> None:
 def note_termination() -> None:
     """Call it if a trainer's own handler has caught SIGTERM. See ``StatusPage.mark_terminated``."""
     if os.environ.get("KEEPSTEP_SHM"):
-        with contextlib.suppress(OSError, ValueError), _open_status_page(read_environment()) as board:
+        with contextlib.suppress(OSError, ValueError), open_status_page(read_environment()) as board:
             board.mark_terminated()
 
 
 def _end_step_down(environment: RankConfig) -> None:
     """Keep a plain loop from inheriting the level of a trainer that has stepped down."""
-    with _open_status_page(environment) as board:
+    with open_status_page(environment) as board:
         if board.read().reports_steps:
             return
         board.leave_trainer()
@@ -137,7 +128,7 @@ def _end_step_down(environment: RankConfig) -> None:
 def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_abandoned: bool) -> None:
     if environment.shm is None:
         return
-    with _open_status_page(environment) as board:
+    with open_status_page(environment) as board:
         status = board.read()
         if environment.restore and not (status.restored_at or has_abandoned) and _is_state_due():
             raise StateError(STATE_IGNORED.format(step=environment.restore.step, reason=report.reason))
@@ -148,10 +139,6 @@ def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_aband
 def _find_session() -> Session | None:
     run = getattr(sys.modules.get("keepstep.run"), "_started", None)
     return None if run is None else run._session
-
-
-def _is_reporting(status: StatusView) -> bool:
-    return status.reports_steps and status.phase is not RankPhase.DONE
 
 
 def open_stages() -> Stages:
@@ -169,40 +156,3 @@ def _is_state_due() -> bool:
     """Return whether the saved state belongs to the training that begins now, and not to a later or a finished one."""
     stages = open_stages().read_unfinished()
     return bool(stages) and FOLLOWS_STEP_DOWN not in stages[0].own.attached
-
-
-def publish_protection(environment: RankConfig, report: ProtectionReport) -> None:
-    """Leave the report for the agent. Raises ProtectionTooLow; the job then ends even if the script catches that."""
-    assert environment.shm is not None
-    with contextlib.suppress(OSError):  # full shared memory must not end training
-        write_whole(NodeFiles(environment.shm).protection(environment.place.rank), json.dumps(asdict(report)).encode())
-    if report.level.is_below(environment.min_protection):
-        raise ProtectionTooLow(report.describe_refusal(environment.min_protection))
-
-
-def withdraw_protection(environment: RankConfig) -> bool:
-    """Take back the last report, because snapshots begin. Return whether there was one."""
-    assert environment.shm is not None
-    try:
-        NodeFiles(environment.shm).protection(environment.place.rank).unlink()
-    except OSError:
-        return False
-    return True
-
-
-def require_protection(report: ProtectionReport) -> None:
-    """Apply ``report`` to a training that has neither restored nor stepped down. Raises ProtectionTooLow."""
-    environment = read_environment()
-    if environment.shm is None or threading.get_native_id() in _stepped_aside:
-        return
-    files, rank = NodeFiles(environment.shm), environment.place.rank
-    with contextlib.suppress(OSError, ValueError), _open_status_page(environment) as board:
-        status = board.read()
-        is_covered = files.protection(rank).exists() or (_is_reporting(status) and status.restored_at)
-        if is_covered and not status.has_left_trainer:
-            return
-        follows_training = status.has_left_trainer or status.phase is RankPhase.DONE  # the job still has the level of that one
-        if follows_training:
-            board.detach()
-        if follows_training or report.level.is_below(environment.min_protection):
-            publish_protection(environment, report)

@@ -20,7 +20,7 @@ from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.rank.agreement import Agreement
-from keepstep.rank.protection import COUNTING, FOLLOWS_STEP_DOWN, publish_protection, require_protection, withdraw_protection
+from keepstep.rank.protection_reports import COUNTING, FOLLOWS_STEP_DOWN, publish_protection, require_protection, withdraw_protection
 from keepstep.rank.reporter import Reporter
 from keepstep.rank.restoring import FIXED_SHARDS, KEEPS_SIZE, indivisible
 from keepstep.rank.rivals import has_rivals

@@ -17,7 +17,7 @@ from keepstep.protocol.verification import Verification, read_verdict
 from keepstep.rank.agreement import LAG_STEPS, Agreement
 from keepstep.rank.background import Background
 from keepstep.rank.metrics import Metrics
-from keepstep.rank.protection import publish_protection
+from keepstep.rank.protection_reports import publish_protection
 from keepstep.rank.replica import Replica
 from keepstep.rank.reporter import Reporter
 from keepstep.rank.stopwatch import CHECKPOINT, STOPWATCH

@@ -30,7 +30,7 @@ from keepstep.patches.pytorch import STEP_COUNTING
 from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.protection import NEVER_RESTORES
 from keepstep.protocol.status_page import StatusPage, unix_time
-from keepstep.rank.protection import require_protection
+from keepstep.rank.protection_reports import require_protection
 
 TAKEOVER = 3  # another update becomes the lead if it runs this often without the lead
 PAUSE_S, PAUSE_FACTOR = 1.0, 3.0  # a step that exceeds both, the second as a multiple of the usual time, included other work
