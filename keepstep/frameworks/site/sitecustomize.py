@@ -34,9 +34,9 @@ _OWN_PROCESS = "make the launch tool start only this rank's process"
 HOOKS = {
     "jax": Hook("jax.group", "tell JAX where the other ranks are"),
     "torch": Hook("pytorch.group", "count steps or keep other users out of process groups"),
-    "transformers.trainer": Hook("trainers.automatic:hook_transformers", trains="Trainer.train"),
-    "lightning.pytorch.trainer.trainer": Hook("trainers.automatic:hook_lightning", trains="Trainer.fit"),
-    "pytorch_lightning.trainer.trainer": Hook("trainers.automatic:hook_lightning", trains="Trainer.fit"),
+    "transformers.trainer": Hook("trainers.transformers_entry:install", trains="Trainer.train"),
+    "lightning.pytorch.trainer.trainer": Hook("trainers.lightning_entry:hook_lightning", trains="Trainer.fit"),
+    "pytorch_lightning.trainer.trainer": Hook("trainers.lightning_entry:hook_lightning", trains="Trainer.fit"),
     "torch.distributed.rendezvous": Hook("launch_tools:hook_rendezvous", "keep the script's own process groups apart from the job's"),
     "torch.distributed.launcher.api": Hook("launch_tools:hook_torchrun", _OWN_PROCESS),
     "accelerate.commands.launch": Hook("launch_tools:hook_accelerate", _OWN_PROCESS),

@@ -1,7 +1,4 @@
-"""Adds KeepStep's callback to each trainer of Hugging Face or Lightning in a job.
-
-The hooks run in the middle of the library's import, so they import our callback only when training begins.
-"""
+"""Decides whether KeepStep adds its callback to a trainer, or leaves the training to the script."""
 
 from __future__ import annotations
 
@@ -10,50 +7,9 @@ import threading
 from typing import Any
 from weakref import WeakSet
 
-from keepstep.patches.lightning import ADD_CALLBACK
-
 IS_AUTOMATIC = "is_automatic"  # in the memory of a stage: a callback that KeepStep has added to Keras began it
 _HOLDS_TRAINER = "holds_trainer"  # name of the attached state
 _added: WeakSet[Any] = WeakSet()
-_fitting: list[Any] = []  # the Lightning trainer that is inside ``fit``
-
-
-def hook_transformers(module: Any) -> None:
-    from keepstep.frameworks.trainers.transformers_entry import install  # it imports this module
-
-    install(module)
-
-
-def hook_lightning(module: Any) -> None:
-    ADD_CALLBACK.wrap(module.Trainer, fit=_fit_with_callback)
-
-
-def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) -> Any:
-    from keepstep.frameworks.trainers.support import remove_patches
-    from keepstep.lightning import KeepStep
-    from keepstep.rank.protection import leave_trainer, note_termination
-    from keepstep.rank.user_code import note_trainer_caller
-
-    is_asked = any(isinstance(callback, KeepStep) and not is_added(callback) for callback in trainer.callbacks)
-    if not is_asked and step_aside_in_thread():
-        trainer.callbacks = [callback for callback in trainer.callbacks if not isinstance(callback, KeepStep)]
-        return fit(trainer, *args, **options)
-    if _fitting:  # a fit inside another one is part of that one's step
-        return fit(trainer, *args, **options)
-    trainer.callbacks = with_one(KeepStep, trainer.callbacks)  # Lightning replaces it if configure_callbacks returns one
-    note_trainer_caller(fit.__module__)
-    _fitting.append(trainer)
-    try:
-        result = fit(trainer, *args, **options)
-    finally:
-        _fitting.clear()
-        if getattr(trainer, "received_sigterm", False):  # Lightning then exits with code 0
-            note_termination()
-    leave_trainer()
-    if find_script_run() is None:
-        remove_patches(trainer)
-        trainer.callbacks = [callback for callback in trainer.callbacks if not (type(callback) is KeepStep and is_added(callback))]
-    return result
 
 
 def is_added(callback: Any) -> bool:
