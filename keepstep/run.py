@@ -31,6 +31,7 @@ from keepstep.protocol.rank_config import RankConfig, read_environment
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.claim import RIVAL, claim
+from keepstep.rank.exit_status import failure_callbacks
 from keepstep.rank.protection import step_down
 from keepstep.rank.protection_reports import COUNTING
 from keepstep.rank.rivals import mark_rival
@@ -236,7 +237,6 @@ def _serve(environment: RankConfig) -> NoReturn:
 _started: Run | None = None
 started_by_script: Run | None = None  # None if only a callback has started it
 _untested: set[str] = set()  # warnings that were given
-exit_code = 0  # see ``mark_failed``
 
 
 def current_or_start(framework: str, adapter: type[Adapter] | None = None) -> Run:
@@ -249,9 +249,9 @@ def current_or_start(framework: str, adapter: type[Adapter] | None = None) -> Ru
     return run
 
 
-def mark_failed(code: int) -> None:
-    """Record that the script exits with an error, because exit handlers cannot see the exit code."""
-    global exit_code
-    exit_code = code
+def _fail_session() -> None:
     if _started is not None:
         _started._session.fail()
+
+
+failure_callbacks.append(_fail_session)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, Literal, Protocol, TypedDict
 
 from keepstep.checkpoint import load
 from keepstep.client.errors import BadInput, ServerDown
@@ -16,7 +16,17 @@ from keepstep.snapshot.stored import CheckpointWarning
 from keepstep.snapshot.tree import StateError
 
 if TYPE_CHECKING:
-    from keepstep.client.client import CheckpointStep, Client
+    from keepstep.client.answers import Checkpoint, Job
+
+
+class CheckpointClient(Protocol):
+    """The methods of ``Client`` that an export needs."""
+
+    def get(self, job: str) -> Job: ...
+
+    def checkpoints(self, job: str) -> Sequence[Checkpoint]: ...
+
+    def download_checkpoint(self, job: str, step: int | Literal["latest"], target: Path) -> Path: ...
 
 
 @dataclass(frozen=True)
@@ -40,7 +50,7 @@ class Export(TypedDict):
     warnings: list[str]
 
 
-def export_job(client: Client, job: str, step: CheckpointStep | None, output: Path, choice: Choice) -> Export:
+def export_job(client: CheckpointClient, job: str, step: int | Literal["latest"] | None, output: Path, choice: Choice) -> Export:
     """Download a job's checkpoint next to ``output``, export from it, and delete it. Raises BadInput and the errors of the client."""
     with _as_bad_input():
         target = target_of(output, choice.part, choice.format)

@@ -9,6 +9,7 @@ from typing import Any
 
 from keepstep.patches.pytorch import FP32_STUDY
 from keepstep.patches.tensorflow import DROPOUT_MASKS, FULL_PRECISION
+from keepstep.protocol.rank_config import TrialConfig
 
 UNCHANGED = (
     "KeepStep found no autocast or Keras policy to turn off in the first step, so both runs use the same precision. "
@@ -22,14 +23,8 @@ switches: set[str] = set()  # what has had a chance to turn off mixed precision 
 
 
 @dataclass(frozen=True)
-class Trial:
-    """A short run of a job. See ``trial`` in the job spec."""
-
-    last_step: int
-    seed: int
-    fp32: bool
-    fingerprints: bool = False
-    pauses: tuple[int, ...] = ()  # by generation
+class Trial(TrialConfig):
+    """The ``TrialConfig`` in a group's spec. Older releases unpickle it by this path and name."""
 
 
 def _torch_fp32(torch: Any) -> None:
@@ -89,7 +84,7 @@ def seed_libraries(seed: int) -> None:
             set_seed(sys.modules[name], seed)
 
 
-def prepare_comparison(trial: Trial, may_seed: bool) -> None:
+def prepare_comparison(trial: TrialConfig, may_seed: bool) -> None:
     """Make this process comparable with one that uses another precision."""
     if may_seed:
         seed_libraries(trial.seed)

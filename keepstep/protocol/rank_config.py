@@ -12,7 +12,6 @@ from dataclasses import asdict, dataclass, field, is_dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from keepstep.frameworks.trials import Trial
 from keepstep.protocol.protection import ProtectionLevel
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.writer import RankPosition
@@ -35,6 +34,17 @@ class RestoreFrom:
 
 
 @dataclass(frozen=True)
+class TrialConfig:
+    """A short run of a job. See ``trial`` in the job spec."""
+
+    last_step: int
+    seed: int
+    fp32: bool
+    fingerprints: bool = False
+    pauses: tuple[int, ...] = ()  # by generation
+
+
+@dataclass(frozen=True)
 class RankConfig:
     """``shm`` is None if no snapshots are taken. ``snapshot_every`` None means "auto". ``every_steps`` None: no periodic checkpoints."""
 
@@ -47,7 +57,7 @@ class RankConfig:
     snapshot_every: int | None
     restore: RestoreFrom | None
     store_secret: str = field(default="", repr=False)
-    trial: Trial | None = None
+    trial: TrialConfig | None = None
     neighbor: InboxAddress | None = None  # keeps a copy of this rank's own state
     full_world_size: int = 0  # of a job that has shrunk, when it has all its nodes
     master: tuple[str, int] | None = None  # host and port of the store, from torchrun's variables
@@ -143,7 +153,7 @@ _VARIABLES = {  # by field of RankConfig
     "snapshot_every": _Variable("KEEPSTEP_SNAPSHOT_EVERY", _whole, _WHOLE, for_none="auto"),
     "restore": _Variable("KEEPSTEP_RESTORE", _restore, 'null or an object with "step", "source" and "staged"', for_none="null"),
     "store_secret": _Variable("KEEPSTEP_STORE_SECRET", default=""),
-    "trial": _Variable("KEEPSTEP_TRIAL", lambda text: Trial(**json.loads(text))),
+    "trial": _Variable("KEEPSTEP_TRIAL", lambda text: TrialConfig(**json.loads(text))),
     "neighbor": _Variable("KEEPSTEP_NEIGHBOR", lambda text: InboxAddress(**json.loads(text))),
     "full_world_size": _Variable("KEEPSTEP_FULL_WORLD_SIZE", _whole, _WHOLE, default=0),
     "role": _Variable("KEEPSTEP_ROLE"),

@@ -129,8 +129,9 @@ def run(program: Program, report_error: "Callable[[BaseException], None]") -> in
         _show(error)
         if os.getpid() == rank:  # not in a child that the script forked
             report_error(error)
-    if code and (run_module := sys.modules.get("keepstep.run")) is not None:
-        run_module.mark_failed(code)
+    exit_status = sys.modules.get("keepstep.rank.exit_status")
+    if code and exit_status is not None:
+        exit_status.mark_failed(code)
     return code
 
 

@@ -63,6 +63,15 @@ def by_class(objects: Iterable[Any]) -> dict[str, Any]:
     return named
 
 
+class _ShardedWatcher(Watcher):
+    """Also watches the shards of models that FSDP or DeepSpeed has wrapped."""
+
+    def watch_sharded(self, model: Any, depth: int) -> Watch:
+        from keepstep.frameworks.attributes.sharded import watch_sharded  # it imports torch
+
+        return watch_sharded(model, self, depth)
+
+
 class Attributes:
     """A part with the attributes of ``owners``. Create it after the hooks for the start of training have run.
 
@@ -78,7 +87,7 @@ class Attributes:
         self._flags: dict[str, set[Any]] = {}  # by path of an object: its attributes that training had set to True at the last snapshot
         self._guards: dict[str, dict[Any, set[Any]]] = {}  # by that path and a lost attribute: the flags that were set together with it
         self._withheld: list[tuple[Fields, str, Any, Any]] = []  # object, its path, flag, lost attribute
-        watcher = Watcher(self._known, self._allowlist)
+        watcher = _ShardedWatcher(self._known, self._allowlist)
         for name, owner in owners.items():
             for key, each, managed in _holders(name, owner):
                 self._owners[key] = Fields(each, watcher, 0, weights=False, skipped=_skipped(each) | managed)

@@ -260,9 +260,7 @@ class Watcher:
         if isinstance(value, CONTAINERS):
             return self._container(value, depth)
         if is_a(value, *SHARDED) or (is_module(value) and "ds_id" in vars(value)):
-            from keepstep.frameworks.attributes.sharded import watch_sharded  # it imports torch
-
-            return watch_sharded(value, self, depth)
+            return self.watch_sharded(value, depth)
         if variables_of(value) is not None:
             return _Variables(value)
         if has_state_dict(value) or (not is_module(value) and is_generator(value)):
@@ -271,6 +269,10 @@ class Watcher:
         if is_helper(value, self.allowlist.packages):
             return Fields(value, self, depth)
         return Opaque(value) if isinstance(value, Iterator) else Watch(value)
+
+    def watch_sharded(self, model: Any, depth: int) -> Watch:
+        """Return the watch for a sharded model. Only a subclass that knows PyTorch can save one."""
+        return Opaque(model)
 
     def _container(self, value: Any, depth: int) -> Watch:
         self.allowlist.add_type(type(value))

@@ -21,13 +21,13 @@ from typing import Any
 import jax
 from jax.experimental.multihost_utils import sync_global_devices
 
-import keepstep.run
 from keepstep.accelerators.vendors import listed_gpus
 from keepstep.frameworks.jax.cache import use_job_cache
 from keepstep.frameworks.jax.gpus import check_at_first_use
 from keepstep.patches.jax import COMPILE_CACHE, GLOO_INTERFACE, GPU_CHECK, JOIN
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.rank_config import read_environment
+from keepstep.rank import exit_status
 from keepstep.rank.strangers import cutting_strangers
 
 NEVER_S = 7 * 24 * 3600  # for JAX's time limits, which would abort the healthy ranks; the job's own limits apply instead
@@ -156,7 +156,7 @@ class _Exit(SystemExit):
     def __getattribute__(self, name: str) -> Any:
         value = super().__getattribute__(name)
         if name == "code" and value and sys._getframe().f_back is None:  # the interpreter asks, so the script has not caught it
-            keepstep.run.mark_failed(value if isinstance(value, int) else 1)
+            exit_status.mark_failed(value if isinstance(value, int) else 1)
         return value
 
 
@@ -168,7 +168,7 @@ def _exit(leave: Any, code: Any = None, /) -> None:
 
 def _exit_if_failed() -> None:
     """Skip JAX's exit handler after a failure. It waits for the other ranks, while they wait for this one."""
-    code = keepstep.run.exit_code or int(hasattr(sys, "last_value"))
+    code = exit_status.exit_code or int(hasattr(sys, "last_value"))
     if code and has_joined():
         with contextlib.suppress(OSError, ValueError):
             sys.stdout.flush()

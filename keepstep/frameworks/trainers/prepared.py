@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from keepstep.frameworks.arrays import is_a
-from keepstep.frameworks.trainers.replay import DataPosition, private_worker_seeds
+from keepstep.frameworks.trainers.replay import DataPosition, RunContext, private_worker_seeds
 from keepstep.patches.data import PREPARED_LOADER
 from keepstep.position.base import LoaderPosition, has_length
 from keepstep.position.feed import EARLY, Feed
@@ -15,14 +15,11 @@ from keepstep.position.order import check_order
 from keepstep.position.sources import DISPATCHER
 from keepstep.snapshot.tree import StateError
 
-if TYPE_CHECKING:
-    from keepstep.run import Run
-
 
 class PreparedPosition(LoaderPosition):
     """Becomes the loader's ``keepstep_position``, and takes over its passes and its state."""
 
-    def __init__(self, run: Run, loader: Any) -> None:
+    def __init__(self, run: RunContext, loader: Any) -> None:
         if not PREPARED_LOADER.fits(DataLoaderAdapter=loader):
             raise StateError(
                 "restore: KeepStep cannot follow a loader of this version of accelerate. Use 1.6 or newer, and the newest KeepStep"

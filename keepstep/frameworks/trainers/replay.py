@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from copy import deepcopy
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -34,9 +34,6 @@ from keepstep.position.order import check_order
 from keepstep.position.sources import DISPATCHER, LOADER, PREPARED
 from keepstep.reasons import EventReason
 
-if TYPE_CHECKING:
-    from keepstep.run import Run
-
 RELOADED = 3  # batches: one to start the loader, one that fetches ahead, and the last one that was used
 SAMPLED = 32  # values of each tensor that stand for a batch
 # Attributes that may lead to random generators.
@@ -48,10 +45,20 @@ DIFFERS = (
 UNKNOWN = "The training data is a {kind}. A restart reads the epoch again, but loses any state of this object. Use a torch DataLoader"
 
 
+class RunContext(Protocol):
+    """The members of ``Run`` that a loader's position needs."""
+
+    rank: int
+    device: Any
+    _session: Any
+
+    def phase(self, name: str) -> AbstractContextManager[None]: ...
+
+
 class DataPosition:
     """The position in the training data, as a part for ``run.restore``. ``taken`` counts the batches of this epoch."""
 
-    def __init__(self, run: Run, checks_order: bool = True) -> None:
+    def __init__(self, run: RunContext, checks_order: bool = True) -> None:
         self._checks_order = checks_order
         self.taken = 0
         self.skipped = 0  # batches that the sampler leaves out in this epoch
@@ -299,7 +306,7 @@ def private_worker_seeds() -> AbstractContextManager[Any]:
     return _patched_loaders(WORKER_SEEDS, _get_iterator=limit_to_thread(get_iterator))
 
 
-def warn_lost(run: Run, lost: str, remedy: str) -> None:
+def warn_lost(run: RunContext, lost: str, remedy: str) -> None:
     run._session.warn(EventReason.STATE_NOT_SAVED, lost, f"A restart loses {lost}, so training may not resume bit for bit. {remedy}")
 
 

@@ -10,11 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.frameworks.trials import Trial
 from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol import VERSION, mismatch_text
 from keepstep.protocol.messages import MESSAGE_BYTES, Kill, Order, Ready, Report, StartRank, decode, encode
-from keepstep.protocol.rank_config import RankConfig, RestoreFrom, read_environment
+from keepstep.protocol.rank_config import RankConfig, RestoreFrom, TrialConfig, read_environment
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.writer import RankPosition
 from tests.workers.local_ranks import Ranked
@@ -31,7 +30,7 @@ def test_a_message_survives_the_trip_and_hides_its_secrets() -> None:
 def test_every_field_of_a_rank_config_survives_the_trip() -> None:
     config = RankConfig(
         RankPosition(3, 4, 1, 2, 7), "tensorflow", "mirrored", 2, Path("/shm"), 100, 5, RestoreFrom(40, "storage", "staged-40", 8),
-        "secret", Trial(9, 1, fp32=True), InboxAddress("10.0.0.1", 5, "token"), 6, role="ps", unprotected=True,
+        "secret", TrialConfig(9, 1, fp32=True), InboxAddress("10.0.0.1", 5, "token"), 6, role="ps", unprotected=True,
     )  # fmt: skip
     read = read_environment(config.variables())
     assert replace(read, trial=replace(read.trial, pauses=tuple(read.trial.pauses))) == config  # JSON has no tuples
