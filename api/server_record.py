@@ -21,6 +21,7 @@ from keepstep.protocol.node_files import write_whole
 from workers.system.private_files import lock_file
 
 SERVER, RECONCILER = NAMES = ("server", "reconciler")  # one process of each may use a state folder
+STOP_S = 15.0  # how long to wait for a server to stop
 
 
 @contextmanager

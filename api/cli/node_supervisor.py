@@ -6,24 +6,27 @@ signals, and reports through a pipe: an empty line when it has joined, and a sen
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 
 from pydantic import BaseModel
 
-from api.cli.commands.machine import run_node
 from keepstep.cli import terminal
 from keepstep.cli.commands import show
 from keepstep.client.errors import ClientError
 from keepstep.launcher.launcher import die_with_parent
 from orchestrator.adapters.ray.existing import check_reachable
-from orchestrator.adapters.ray.network_node import Machine
+from orchestrator.adapters.ray.network_node import Machine, Offer, run
 from orchestrator.adapters.ray.session_folder import empty_if_large
 from orchestrator.errors import Unavailable
 from workers.system.private_files import private_file
@@ -125,6 +128,36 @@ class NodeSupervisor:
         else:
             show.remark(text)
         sys.stderr.flush()
+
+
+def run_node(machine: Machine, as_json: bool, cluster: str | None = None, port: int = 0, joined: Callable[[], None] = lambda: None) -> None:
+    """Run a node in this process until a signal arrives. See ``network_node.run``."""
+    stop, runs = threading.Event(), threading.Event()
+
+    def end(*_: object) -> None:
+        stop.set()
+        if not runs.is_set():
+            raise SystemExit(show.INTERRUPTED)  # starting a node cannot be interrupted otherwise
+
+    def ready(running: str, offer: Offer) -> None:
+        runs.set()
+        joined()
+        if as_json:
+            show.as_json({"cluster": running, **asdict(offer)})
+        elif cluster is None:
+            show.line(f"cluster: {running}\nOther machines join with: keepstep worker {running}")
+        else:
+            resources = f"{offer.cpus} CPUs, {offer.gpus} GPUs and {offer.memory_gb} GiB"
+            show.line(f"this machine has joined {running} as {offer.name}, and offers {resources}")
+        sys.stdout.flush()
+
+    def say(text: str) -> None:
+        with suppress(OSError):  # Ctrl-C also ends the reader of a pipe
+            print(json.dumps({"detail": text}) if as_json else text, file=sys.stderr, flush=True)
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, end)
+    run(machine, stop, ready, say, cluster, port)
 
 
 def _divert_rays_output(log: Path) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from api.cli.commands.server import STOP_S
+from api.server_record import STOP_S
 from keepstep.client.client import Client
 from keepstep.client.finding import stored_token
 

@@ -8,10 +8,15 @@ from datetime import UTC, datetime
 from importlib.resources import files
 from typing import Any
 
+from fastapi import APIRouter, Response
 from markupsafe import Markup
 
 from api.pages.charts.lines import FEW, Axis, Chart, Point, Series
 from api.pages.rendering import TEMPLATES
+from api.server import threads
+from api.server.context import Ref, ServerContext
+from api.server.errors import documented
+from api.server.routes.reports import Members
 from keepstep.client import answers
 
 QUESTIONS = {
@@ -57,3 +62,25 @@ def _chart(chart: answers.Chart) -> Chart:
     has_sizes = chart["x"] == "nodes" and len(xs) <= FEW
     y = Axis(chart["y"], from_zero=True) if has_sizes or chart["y"] == "milliseconds" else Axis(chart["y"], log=None)
     return Chart(chart["title"], Axis(chart["x"], ticks=xs if has_sizes else ()), y, series)
+
+
+# Part of the REST API. It is here because it needs the templates.
+router = APIRouter(
+    prefix="/jobs/{ref}/report",
+    tags=["jobs"],
+    responses=documented(404, 409, 422),
+    route_class=threads.Route,
+)
+
+
+@router.get(
+    "/html",
+    summary="Download the report as one page",
+    response_class=Response,
+    responses={200: {"description": "A page with tables and charts that needs no other file", "content": {"text/html": {}}}},
+)
+def report_page(here: ServerContext, ref: Ref, limit: Members = 100) -> Response:
+    """The page has no script and no link to the server, so you can send it on."""
+    job = here.service.job(ref)
+    page = standalone(here.reports.report(job, limit), job.ended_at or here.clock.now()).encode(errors="replace")
+    return Response(page, media_type="text/html", headers={"Content-Disposition": f'attachment; filename="{job.id}.html"'})

@@ -8,6 +8,7 @@ from fastapi import Depends, FastAPI
 
 from api.joining.gate import JoinGate
 from api.pages import app as pages
+from api.pages import reports as report_pages
 from api.server import docs, errors, examples
 from api.server.auth import Authentication
 from api.server.context import only_known
@@ -49,6 +50,7 @@ ROUTERS = (
     metric_history.router,
     costs.router,
     reports.router,
+    report_pages.router,
     profiles.router,
     live.router,
     nodes.router,

@@ -21,15 +21,17 @@ from starlette.datastructures import FormData, UploadFile
 from api.server import body, threads
 from api.server.errors import ApiProblem, invalid
 from api.server.examples import BODIES
-from api.server.routes.bundles import LIMITS, STORE_S
 from keepstep.client import job_file
 from keepstep.client.answers import FieldProblem
 from keepstep.client.errors import BadInput
 from keepstep.client.exposed_secrets import find_written_secret
+from keepstep.client.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
 from orchestrator.adapters.storage.code_archives import StagedBundle, stage_bundle
 from orchestrator.core.spec import JobSpec
 from orchestrator.use_cases import UseCases
 
+LIMITS = f"{MAX_PACKED // 1024**2} MiB packed, {MAX_UNPACKED // 1024**2} MiB unpacked, {MAX_ENTRIES} entries"
+STORE_S = 240.0  # to check and store a bundle; the client gives up after 300 s
 PARSING = threads.Threads("job-files", 2, "server")  # separate, because large YAML takes seconds
 GENERIC_TYPES = ("application/x-www-form-urlencoded", "application/octet-stream", "text/plain")  # the defaults of curl and others
 USAGE = "send `-F spec=@job.yaml -F code=@code.zip`"

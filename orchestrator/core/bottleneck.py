@@ -10,10 +10,11 @@ from statistics import median, median_low
 from keepstep.frameworks.registry import FRAMEWORKS, BottleneckAdvice
 from keepstep.protocol.report import ENOUGH_STEPS, StepTimes
 from keepstep.units import format_duration, format_percent
-from orchestrator.core.ledger.totals import USE_ALL_GPUS
 from orchestrator.core.model import Attempt
 from orchestrator.core.spec import JobSpec
 from workers.contract.messages import RankReport
+
+USE_ALL_GPUS = "Lower resources.gpus_per_node, or give each GPU work: check processes_per_node and the device that each rank uses."
 
 
 class BottleneckKind(StrEnum):

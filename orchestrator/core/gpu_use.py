@@ -11,7 +11,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from keepstep.reasons import EventReason
-from orchestrator.core.ledger.totals import USE_ALL_GPUS
+from orchestrator.core.bottleneck import USE_ALL_GPUS
 from orchestrator.core.model import Attempt, Event, IdleGpus, Node, World
 from orchestrator.core.resources import counted
 from orchestrator.core.states import AttemptState, JobState

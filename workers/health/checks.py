@@ -8,71 +8,22 @@ import subprocess
 import tempfile
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
-from hashlib import shake_128
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import xxhash
 
 from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Ready, decode, encode
 from workers.checkpoint.storage import local_path, open_folder
 from workers.contract.health import CheckStatus
+from workers.health.known_results import MB, CheckFailed, CheckOptions, Result, factor, hash_data, verify_product
 from workers.preparation.runtime import NODE_RUNTIME
 from workers.system.private_files import make_private
 from workers.system.processes import SHM, TMP
-
-MB = 1 << 20
-SIDE = 512
-PRODUCT_HASH = "4049feb13b2bb3c4"  # of the square of ``factor``, computed with integers
-Result = dict[str, Any]  # message, and maybe gb_per_s or status
-
-
-class CheckFailed(Exception):
-    """The node did something wrong."""
-
-
-@dataclass(frozen=True)
-class CheckOptions:
-    """``load_s``: 0 for a quick check. ``gpus``: how many it may use. ``corrupt``: a recorded device flips a bit of the result."""
-
-    load_s: float = 0.0
-    storage: str = ""
-    gpus: int = 0
-    corrupt: bool = False
-
-    def rounds(self) -> Iterator[None]:
-        """Yield once, and again until the time under load is over."""
-        until = time.monotonic() + self.load_s
-        yield
-        while time.monotonic() < until:
-            yield
-
-    def verify(self, data: Any, expected_hash: str, problem: str) -> None:
-        if self.corrupt:
-            data = bytearray(data)
-            data[0] ^= 1
-        if _hash(data) != expected_hash:
-            raise CheckFailed(problem)
-
-
-def _hash(data: Any) -> str:
-    return xxhash.xxh3_64_hexdigest(data)
-
-
-def factor() -> Any:
-    """Return a matrix of integers from -2 to 1. Its square is exact in any order of sums, even with 16-bit floats."""
-    noise = np.frombuffer(shake_128(b"keepstep").digest(SIDE * SIDE), np.uint8)
-    return (noise % 4).astype(np.float32).reshape(SIDE, SIDE) - 2
-
-
-def verify_product(options: CheckOptions, product: Any, where: str) -> None:
-    options.verify(product + 0.0, PRODUCT_HASH, f"{where} computed a wrong matrix product")  # adding 0 turns -0 into 0
 
 
 def launch(options: CheckOptions) -> Result:
@@ -111,7 +62,7 @@ def matrix(options: CheckOptions) -> Result:
 def memory(options: CheckOptions) -> Result:
     size_mb = 256 if options.load_s else 16
     source = np.random.default_rng().bit_generator.random_raw(size_mb * MB // 8)
-    expected, copy = _hash(source), np.ones_like(source)  # ones: page faults must not count as copying
+    expected, copy = hash_data(source), np.ones_like(source)  # ones: page faults must not count as copying
     began = time.perf_counter()
     np.copyto(copy, source)
     seconds = time.perf_counter() - began
@@ -132,7 +83,7 @@ def _write_and_read(options: CheckOptions, folder: Path) -> Result:
             seconds = time.perf_counter() - began
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # read the disk, not the cache
             file.seek(0)
-            options.verify(file.read(), _hash(data), f"{folder.parent} returned other data than we wrote")
+            options.verify(file.read(), hash_data(data), f"{folder.parent} returned other data than we wrote")
     except OSError as error:
         raise CheckFailed(f"cannot write {size_mb} MB to {folder}: {error.strerror or error}") from None
     return {"message": f"wrote {size_mb} MB to {folder.parent}", "gb_per_s": len(data) / seconds / 1e9}
@@ -157,7 +108,7 @@ def storage(options: CheckOptions) -> Result:
             raise CheckFailed(f"cannot use {options.storage}: {error}") from None
         # Jobs may bring the credentials that the node lacks.
         return {"status": CheckStatus.SKIPPED, "message": f"the node itself cannot use {options.storage}: {type(error).__name__}"}
-    options.verify(back, _hash(data), f"{options.storage} returned other data than we wrote")
+    options.verify(back, hash_data(data), f"{options.storage} returned other data than we wrote")
     return {"message": f"wrote 1 MB to {options.storage} and read it back"}
 
 

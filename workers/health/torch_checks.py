@@ -18,7 +18,7 @@ from keepstep.accelerators.vendors import NVIDIA, VENDORS, node_vendor
 from keepstep.snapshot.neighbor import family_of
 from workers.agent.network_interface import interface_of
 from workers.contract.health import CheckStatus
-from workers.health.checks import MB, CheckFailed, CheckOptions, Result, factor, verify_product
+from workers.health.known_results import MB, CheckFailed, CheckOptions, Result, factor, verify_product
 
 BATCH = 256  # products at once, of 1 MB each; enough to fill all cores of a GPU
 REPEATS = 5

@@ -2,25 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import os
-import signal
-import sys
-import threading
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson
 from keepstep.client.errors import SettingsError
-
-if TYPE_CHECKING:
-    from orchestrator.adapters.ray.network_node import Machine, Offer
 
 NO_TLS = "warning: tokens and secrets cross the network in clear, and projects cannot have Unix users. Set RAY_USE_TLS=1 on all machines"
 RAY_PORT = 6379
@@ -59,6 +49,7 @@ def head(
     This runs the head of a Ray cluster. On SIGTERM or Ctrl-C, all jobs save before it stops. Set RAY_USE_TLS=1,
     RAY_AUTH_MODE=token and the same RAY_AUTH_TOKEN on all machines, or everyone in the network can run programs on them.
     """
+    from api.cli.node_supervisor import run_node
     from orchestrator.adapters.ray.network_node import Machine
 
     _announce_start(as_json)
@@ -132,35 +123,3 @@ def _announce_start(as_json: bool) -> None:
         if not ray_tls.is_enabled():
             show.remark(NO_TLS)
         show.remark("starting ...")
-
-
-def run_node(machine: Machine, as_json: bool, cluster: str | None = None, port: int = 0, joined: Callable[[], None] = lambda: None) -> None:
-    """Run a node in this process until a signal arrives. See ``network_node.run``."""
-    from orchestrator.adapters.ray.network_node import run
-
-    stop, runs = threading.Event(), threading.Event()
-
-    def end(*_: object) -> None:
-        stop.set()
-        if not runs.is_set():
-            raise SystemExit(show.INTERRUPTED)  # starting a node cannot be interrupted otherwise
-
-    def ready(running: str, offer: Offer) -> None:
-        runs.set()
-        joined()
-        if as_json:
-            show.as_json({"cluster": running, **asdict(offer)})
-        elif cluster is None:
-            show.line(f"cluster: {running}\nOther machines join with: keepstep worker {running}")
-        else:
-            resources = f"{offer.cpus} CPUs, {offer.gpus} GPUs and {offer.memory_gb} GiB"
-            show.line(f"this machine has joined {running} as {offer.name}, and offers {resources}")
-        sys.stdout.flush()
-
-    def say(text: str) -> None:
-        with suppress(OSError):  # Ctrl-C also ends the reader of a pipe
-            print(json.dumps({"detail": text}) if as_json else text, file=sys.stderr, flush=True)
-
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, end)
-    run(machine, stop, ready, say, cluster, port)

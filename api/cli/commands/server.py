@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from keepstep.client.answers import Invitation
     from orchestrator.settings import Settings
 
-STOP_S = 15.0
 DOWN_SIGNAL = signal.SIGINT
 SLOW_START_S = 20.0  # print the reason if a start takes longer
 RECONCILER_PORT = 8766
@@ -248,7 +247,7 @@ def _end(chosen: Settings, name: str) -> bool:
             raise SettingsError(f"a {name} is starting or stopping on {chosen.state_dir}; try again")
         return False
     process.send_signal(DOWN_SIGNAL)
-    deadline = time.monotonic() + STOP_S
+    deadline = time.monotonic() + server_record.STOP_S
     while server_record.is_held(chosen.state_dir, name):
         if time.monotonic() > deadline:
             process.kill()

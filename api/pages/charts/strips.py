@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 from markupsafe import Markup
-
-from api.pages.views.nodes import USES, Capacity
 
 MAX_BARS = 128  # more would blur on a phone
 MIN_SLOTS = 48  # keeps the bars of a small cluster slim
 MIN_SHARE = 0.005  # keeps one sick node among a thousand visible
+USES = {"used": "in use", "free": "free", "sick": "out of service", "none": "lost"}  # class in the stylesheet: words
+
+
+@dataclass(frozen=True)
+class Capacity:
+    """How GPUs are used, or CPUs if the cluster has no GPU. Amounts are keyed like ``USES``. ``nodes``: by name."""
+
+    unit: str
+    nodes: dict[str, dict[str, int]]
+    total: Counter[str]
 
 
 def rail(step: int, goal: int, incidents: Iterable[int]) -> Markup:

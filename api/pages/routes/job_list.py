@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 
 from fastapi import APIRouter, Query, Request, Response
 
-from api.pages.charts.strips import barcode
+from api.pages.charts.strips import USES, barcode
 from api.pages.rendering import page
 from api.pages.views import job_list, nodes
 from api.server import threads
@@ -70,7 +70,7 @@ def _cluster(here: UseCases) -> dict[str, object]:
     return {
         "capacity": capacity,
         "barcode": barcode(capacity),
-        "uses": nodes.USES,
+        "uses": USES,
         "urgent": sum(nodes.urgency(record) is nodes.Urgency.NEEDS_YOU for record in records),
         "alarms": here.nodes.raised_alarms(),
         "problem": here.status.cluster_problem(),

@@ -18,9 +18,8 @@ from api.server import threads
 from api.server.answers.jobs import plan_answer
 from api.server.context import Ref, ServerContext
 from api.server.errors import ApiProblem
-from api.server.routes.bundles import LIMITS
 from api.server.routes.jobs import RetryRequest, fingerprint
-from api.server.submissions import stage_code, store_code
+from api.server.submissions import LIMITS, stage_code, store_code
 from keepstep.client.errors import BadInput
 from orchestrator.adapters.storage.zip_check import BadBundle
 from orchestrator.core.model import Job

@@ -12,13 +12,13 @@ from enum import IntEnum
 from itertools import zip_longest
 from urllib.parse import quote
 
+from api.pages.charts.strips import Capacity
 from orchestrator.core.nodes.advice import NodeStatus
 from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.node_service import NodeView
 from workers.contract.health import HealthAction, Usage
 
 SHADES = (5, 40, 70, 88)  # percent at which the next darker shade begins
-USES = {"used": "in use", "free": "free", "sick": "out of service", "none": "lost"}  # class in the stylesheet: words
 COMMAND = re.compile(r"run `keepstep node (drain|uncordon|check|clear) [^`]*`")
 SHAPES = {
     NodeStatus.HEALTHY: "ready",
@@ -42,15 +42,6 @@ class Cell:
 
     style: str
     text: str
-
-
-@dataclass(frozen=True)
-class Capacity:
-    """How GPUs are used, or CPUs if the cluster has no GPU. Amounts are keyed like ``USES``. ``nodes``: by name."""
-
-    unit: str
-    nodes: dict[str, dict[str, int]]
-    total: Counter[str]
 
 
 @dataclass(frozen=True)

@@ -15,14 +15,12 @@ from api.server import threads
 from api.server.body import STALLED_BYTES, STALLED_S, chunks_of
 from api.server.context import ServerContext
 from api.server.errors import ApiProblem, documented
-from keepstep.client.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
+from api.server.submissions import LIMITS, STORE_S
+from keepstep.client.limits import MAX_PACKED
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(prefix="/bundles", tags=["bundles"], route_class=threads.Route)
 Sha = Annotated[str, Path(pattern=r"^[0-9a-f]{64}$", description="sha256 of the zip file, 64 lowercase hex digits.")]
-LIMITS = f"{MAX_PACKED // 1024**2} MiB packed, {MAX_UNPACKED // 1024**2} MiB unpacked, {MAX_ENTRIES} entries"
-
-STORE_S = 240.0  # to check and store a bundle; the client gives up after 300 s
 
 
 class BundleOut(BaseModel):

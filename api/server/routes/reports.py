@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from fastapi import APIRouter, Query, Response
+from fastapi import APIRouter, Query
 
-from api.pages.reports import standalone
 from api.server import threads
 from api.server.context import Ref, ServerContext
 from api.server.errors import documented
@@ -21,14 +20,3 @@ Members = Annotated[int, Query(ge=1, le=MAX_MEMBERS, description=f"The most memb
 def report(here: ServerContext, ref: Ref, limit: Members = 100) -> answers.Report:
     """A sweep shows its results so far. A study has findings once it has ended. Returns 409 for other jobs."""
     return here.reports.report(here.service.job(ref), limit)
-
-
-@router.get(
-    "/html", summary="Download the report as one page", response_class=Response,
-    responses={200: {"description": "A page with tables and charts that needs no other file", "content": {"text/html": {}}}},
-)  # fmt: skip
-def report_page(here: ServerContext, ref: Ref, limit: Members = 100) -> Response:
-    """The page has no script and no link to the server, so you can send it on."""
-    job = here.service.job(ref)
-    page = standalone(here.reports.report(job, limit), job.ended_at or here.clock.now()).encode(errors="replace")
-    return Response(page, media_type="text/html", headers={"Content-Disposition": f'attachment; filename="{job.id}.html"'})

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 
 from keepstep.client.buckets import ShareBasis
 from keepstep.units import format_percent
+from orchestrator.core.bottleneck import USE_ALL_GPUS
 from orchestrator.core.ledger.periods import HOUR, Buckets, Share, added, scaled, without
 from orchestrator.core.ledger.prices import Rate
 from workers.contract.timesheet import Bucket
 
 FAILURES = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
-USE_ALL_GPUS = "Lower resources.gpus_per_node, or give each GPU work: check processes_per_node and the device that each rank uses."
 NOTABLE = 0.05  # smaller shares get no advice
 # Kind of waste -> its buckets, what people call it, and the remedy. That is empty if the job's owner can do nothing about it.
 WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {

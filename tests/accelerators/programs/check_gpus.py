@@ -6,7 +6,7 @@ import sys
 import simulated_device
 
 from workers.health import torch_checks
-from workers.health.checks import CheckFailed, CheckOptions
+from workers.health.known_results import CheckFailed, CheckOptions
 
 torch_checks.BATCH = torch_checks.GPU_MB = 1
 rank, port = int(os.environ["RANK"]), int(sys.argv[1])

@@ -13,9 +13,9 @@ import pytest
 from workers.agent.tcp_ports import PortBlock
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus
 from workers.health.check_runner import LOOPBACK, SOLO_CHECKS, CheckRunner, Rendezvous, agreed
-from workers.health.checks import CheckFailed, CheckOptions
 from workers.health.files import load_config
 from workers.health.isolation import Child
+from workers.health.known_results import CheckFailed, CheckOptions
 from workers.health.pairing import Pair, check_in_pairs
 from workers.system.processes import SHM_ROOT, TMP_ROOT
 

@@ -1,0 +1,59 @@
+"""What all active checks share: their options, and how they verify a known result."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from hashlib import shake_128
+from typing import Any
+
+import numpy as np
+import xxhash
+
+MB = 1 << 20
+SIDE = 512
+PRODUCT_HASH = "4049feb13b2bb3c4"  # of the square of ``factor``, computed with integers
+Result = dict[str, Any]  # message, and maybe gb_per_s or status
+
+
+class CheckFailed(Exception):
+    """The node did something wrong."""
+
+
+@dataclass(frozen=True)
+class CheckOptions:
+    """``load_s``: 0 for a quick check. ``gpus``: how many it may use. ``corrupt``: a recorded device flips a bit of the result."""
+
+    load_s: float = 0.0
+    storage: str = ""
+    gpus: int = 0
+    corrupt: bool = False
+
+    def rounds(self) -> Iterator[None]:
+        """Yield once, and again until the time under load is over."""
+        until = time.monotonic() + self.load_s
+        yield
+        while time.monotonic() < until:
+            yield
+
+    def verify(self, data: Any, expected_hash: str, problem: str) -> None:
+        if self.corrupt:
+            data = bytearray(data)
+            data[0] ^= 1
+        if hash_data(data) != expected_hash:
+            raise CheckFailed(problem)
+
+
+def hash_data(data: Any) -> str:
+    return xxhash.xxh3_64_hexdigest(data)
+
+
+def factor() -> Any:
+    """Return a matrix of integers from -2 to 1. Its square is exact in any order of sums, even with 16-bit floats."""
+    noise = np.frombuffer(shake_128(b"keepstep").digest(SIDE * SIDE), np.uint8)
+    return (noise % 4).astype(np.float32).reshape(SIDE, SIDE) - 2
+
+
+def verify_product(options: CheckOptions, product: Any, where: str) -> None:
+    options.verify(product + 0.0, PRODUCT_HASH, f"{where} computed a wrong matrix product")  # adding 0 turns -0 into 0
