@@ -12,7 +12,9 @@ OTHERS = "other addresses"
 
 
 class Repeated:
-    """Logs the first occurrence at once, and a summary of all others a minute later."""
+    """Limits a log line that any client can trigger, so that a flood displaces nothing else.
+
+    Logs the first occurrence at once, and a summary of all others a minute later."""
 
     def __init__(self, log: logging.Logger, what: str) -> None:
         self._log, self._what = log, what

@@ -1,7 +1,4 @@
-"""Makes the certificate of a server that other machines join, unless one is configured. Clients pin it, so it lasts as long as the host.
-
-Its key is not derived from Ray's token. Every node has that token, and must not be able to pass for the server.
-"""
+"""Makes the certificate of a server that other machines join, unless one is configured. Clients pin it, so it lasts as long as the host."""
 
 from __future__ import annotations
 
@@ -27,7 +24,11 @@ _VALID_UNTIL = datetime(9999, 12, 31, tzinfo=UTC)
 
 
 def with_own_certificate(settings: Settings) -> Settings:
-    """Return settings that name a certificate, if the server needs one. Needs the lock of the state folder."""
+    """Return settings that name a certificate, if other machines join this server.
+
+    Needs the lock of the state folder. Clients pin the certificate, so it lasts as long as the
+    host. Its key is not derived from Ray's token. Every node has that token, and must not be
+    able to pass for the server."""
     if settings.cluster_host is None or settings.tls_certificate is not None:
         return settings
     certificate_path, key_path = settings.state_dir / CERTIFICATE_FILE, settings.state_dir / KEY_FILE

@@ -16,6 +16,8 @@ REPEAT_S = 60.0  # a restarted Ray has forgotten the request
 
 
 class Autoscaling:
+    """Passes the demand of waiting jobs on to the autoscaler, without blocking the loop."""
+
     def __init__(self, nodes: Nodes, submit: Submit) -> None:
         self._nodes, self._submit = nodes, submit
         self._known: Demand | None = None  # None: an earlier server may have left a request

@@ -10,7 +10,10 @@ LOOK_S, SAVE_S = 1.0, 60.0
 
 
 class CapacityMeter:
-    """Collects in memory, and saves every ``SAVE_S``. What a server had not saved when it stopped is unknown time."""
+    """Records how many GPUs the cluster has, and how many of them no job holds.
+
+    Collects in memory, and saves every ``SAVE_S``. What a server had not saved when it stopped
+    is unknown time."""
 
     def __init__(self, store: NodeStore) -> None:
         self._store = store

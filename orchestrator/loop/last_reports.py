@@ -5,15 +5,16 @@ from __future__ import annotations
 from concurrent.futures import Future
 from contextlib import suppress
 
+from orchestrator.loop.stopwatch import Key
 from workers.checkpoint.outcome import read_last_report
 from workers.contract.messages import GroupReport
 from workers.system.background import Calls
 
-Key = tuple[str, int]
-
 
 class LastReports:
-    """Reads in threads, because the control loop must not wait for storage."""
+    """Finds the last reports of groups that ended during a shutdown.
+
+    Reads in threads, because the control loop must not wait for storage."""
 
     def __init__(self) -> None:
         self._calls = Calls(8)

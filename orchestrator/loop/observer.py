@@ -15,11 +15,10 @@ from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import ClusterGone, Unavailable
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.loop.last_reports import LastReports
-from orchestrator.loop.stopwatch import Stopwatch
+from orchestrator.loop.stopwatch import Key, Stopwatch
 from orchestrator.ports import Clock, Groups, Nodes, Store
 
 _log = logging.getLogger(__name__)
-Key = tuple[str, int]
 
 
 class Observer:

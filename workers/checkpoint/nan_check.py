@@ -1,7 +1,4 @@
-"""Recognizes a state that NaN has ruined, so that a retry does not continue from it.
-
-Metrics cannot prove that: one may be NaN or infinite on purpose, and a script may raise an error before it reports a NaN loss.
-"""
+"""Recognizes a state that NaN has ruined, so that a retry does not continue from it."""
 
 from __future__ import annotations
 
@@ -30,5 +27,8 @@ def _has_nan(data: memoryview, width: int, infinity: int) -> bool:
 
 
 def is_ruined(shares: Sequence[NodeShare]) -> bool:
-    """Return whether arrays with NaN make up a notable part of a checkpoint's current stage."""
+    """Return whether arrays with NaN make up a notable part of a checkpoint's current stage.
+
+    A retry must not continue from such a state. Metrics cannot prove that: one may be NaN or
+    infinite on purpose, and a script may raise an error before it reports a NaN loss."""
     return sum(share.nan_bytes for share in shares) > RUINED_SHARE * sum(share.stage_bytes for share in shares)

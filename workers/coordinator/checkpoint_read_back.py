@@ -1,8 +1,4 @@
-"""Verifies a checkpoint in storage: each node reads back the files that it has written.
-
-The manifest decides what must be read, so every file counts once, whatever has happened to the lineup since the commit. If a node does not
-answer, the coordinator reads its files.
-"""
+"""Verifies a checkpoint in storage: each node reads back the files that it has written."""
 
 from __future__ import annotations
 
@@ -22,7 +18,13 @@ Reader = Callable[[VerifyShare], Awaitable[CheckpointProblem | None]]  # sends t
 
 
 async def read_back(url: str, readers: Sequence[Reader], calls: Calls) -> CheckpointProblem | None:
-    """Return None if every byte was read and is correct, else the worst problem. ``readers``: the lineup. Raises OSError."""
+    """Verify a checkpoint in storage: each node reads back the files that it has written.
+
+    Return None if every byte was read and is correct, else the worst problem. ``readers``: the
+    lineup. Raises OSError.
+
+    The manifest decides what must be read, so every file counts once, whatever has happened to
+    the lineup since the commit. If a node does not answer, the coordinator reads its files."""
     try:
         files = await calls.make(files_of, url, limit_s=STALL_S)
     except StateError as error:

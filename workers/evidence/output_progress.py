@@ -1,7 +1,4 @@
-"""Tell output of the thread that trains from that of background threads, which keep printing while it hangs.
-
-The log does not say who wrote a line, but the kernel counts the bytes that each thread writes: ``wchar`` in proc_pid_io(5).
-"""
+"""Tell output of the thread that trains from that of background threads, which keep printing while it hangs."""
 
 from __future__ import annotations
 
@@ -16,7 +13,11 @@ LARGE_BYTES = 1 << 20  # between two samples; this much counts without log outpu
 
 @dataclass
 class OutputWatch:
-    """Times are monotonic seconds."""
+    """Tells output of the thread that trains from that of background threads.
+
+    Those keep printing while it hangs. The log does not say who wrote a line, but the kernel
+    counts the bytes that each thread writes: ``wchar`` in proc_pid_io(5). Times are monotonic
+    seconds."""
 
     _last: tuple[int, int, int, object] | None = None  # thread, bytes that it wrote, bytes that its process wrote, state of the log
     _wrote_at: float = -math.inf

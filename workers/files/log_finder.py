@@ -24,7 +24,9 @@ class _Sample:
 
 
 class LogFinder:
-    """A log has text or TensorBoard's events, stays open or gains lines, and loses no bytes."""
+    """Finds the logs in a checkpoint's folder. They do not show whether a save is finished.
+
+    A log has text or TensorBoard's events, stays open or gains lines, and loses no bytes."""
 
     def __init__(self, files: ScriptFiles, logs: Iterable[str]) -> None:
         self._files, self._logs = files, set(logs)

@@ -23,7 +23,10 @@ RETRY_S = 600.0  # from an import of a framework to the next
 
 
 class Warming:
-    """``wanted``: the frameworks that the operator allows. ``ahead``: import them before a job asks. ``latest``: what ``tend`` saw last."""
+    """Starts a node's warm launchers while it is idle, ends them, and reports their memory.
+
+    ``wanted``: the frameworks that the operator allows. ``ahead``: import them before a job
+    asks. ``latest``: what ``tend`` saw last."""
 
     def __init__(self, folder: Path, wanted: Sequence[str], ahead: bool = True) -> None:
         self._folder, self._wanted = folder, wanted

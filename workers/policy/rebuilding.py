@@ -1,8 +1,4 @@
-"""PURE: finds the ranks whose own part parity can rebuild, and from which nodes.
-
-Each stripe of the rank needs a node with parity that covers it, and the own parts of all other ranks that this parity covers. We go by what
-the files say, because the groups that wrote them may be gone.
-"""
+"""PURE: finds the ranks whose own part parity can rebuild, and from which nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +12,11 @@ Cover = tuple[InboxAddress, tuple[int | None, ...]]  # a node, and the ranks tha
 
 
 def rebuilds(covers: Iterable[Cover], places: Mapping[int, InboxAddress], wanted: Set[int]) -> dict[int, Rebuild]:
-    """Return how to rebuild those of the ``wanted`` ranks for which that is possible. ``places``: a node with each rank's own part."""
+    """Return how parity can rebuild the ``wanted`` ranks. Leave out those that it cannot.
+
+    ``places``: a node with each rank's own part. Each stripe of the rank needs a node with
+    parity that covers it, and the own parts of all other ranks that this parity covers. We go by
+    what the files say, because the groups that wrote them may be gone."""
     usable: dict[tuple[int, int], dict[int, Cover]] = defaultdict(dict)  # (rank, number of stripes) -> stripe -> its parity
     for node, ranks in covers:
         for stripe, rank in enumerate(ranks):

@@ -17,7 +17,10 @@ AGAIN_S = 30.0  # an operator may replace the code without restarting Ray
 
 
 class HeadVersion:
-    """Needs ``session.connect``. Until the head answers, it counts as new: an old one would still refuse a job, and say why."""
+    """Finds out whether the head, where coordinators run, has an older KeepStep than we do.
+
+    Needs ``session.connect``. Until the head answers, it counts as new: an old one would still
+    refuse a job, and say why."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
