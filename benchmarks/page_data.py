@@ -25,7 +25,7 @@ from orchestrator.core.sets.state import Member, SetState, Status
 from orchestrator.core.sets.values import member_spec
 from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, JobState
-from orchestrator.jobs.service import new_job_id
+from orchestrator.jobs.submission import new_job_id
 from workers.contract.health import Condition, ConditionStatus, GpuUsage, HealthAction, HealthReport, Severity, Usage
 from workers.contract.messages import FailureClass, FollowUp, Incident, Outcome
 from workers.contract.timesheet import TIMED_BUCKETS

@@ -32,19 +32,26 @@ from orchestrator.core.lease import Lease, foreign
 from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.user_limits import UserLimits
 from orchestrator.jobs.checkpoint_inventory import Inventory
+from orchestrator.jobs.checkpoints import CheckpointService
 from orchestrator.jobs.costs import Costs
+from orchestrator.jobs.deletion import DeletionService
+from orchestrator.jobs.drills import DrillService
 from orchestrator.jobs.inputs import InputChecks
 from orchestrator.jobs.live import Live
 from orchestrator.jobs.measurements import Measurements
+from orchestrator.jobs.planning import JobPlanner
 from orchestrator.jobs.profiles import Profiles
 from orchestrator.jobs.references import DataReferences
 from orchestrator.jobs.retention import Retention
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
 from orchestrator.jobs.sets import Reports
+from orchestrator.jobs.submission import SubmissionService
+from orchestrator.jobs.validation import SpecValidator
 from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.node_pass import NodePass
+from orchestrator.loop.observer import Observer
 from orchestrator.loop.reconciler import Reconciler, Work
 from orchestrator.loop.set_loop import SetLoop
 from orchestrator.loop.stopwatch import RemoteClock
@@ -77,6 +84,13 @@ class Control:
     """The parts of a running server. Routes get only its ``use_cases``. ``reconciler``: None if it runs in another process."""
 
     service: Service
+    validator: SpecValidator
+    submission: SubmissionService
+    planner: JobPlanner
+    checkpoints: CheckpointService
+    deletion: DeletionService
+    drills: DrillService
+    references: DataReferences
     nodes: NodeService
     reconciler: Reconciler | None
     leadership: Leadership
@@ -98,18 +112,39 @@ class Control:
 
     @property
     def user_limits(self) -> UserLimits:
-        return self.service.user_limits
+        return self.submission.user_limits
 
     def use_cases(self, principal: Principal) -> UseCases:
         """Return the use cases, each acting for ``principal``."""
+        service = self.service.acting_for(principal)
         return UseCases(
-            principal, self.service.acting_for(principal), self.store.queries(principal), self.nodes.acting_for(principal),
-            self.costs.acting_for(principal), self.profiles.acting_for(principal), self.bundles, self.roots, self.clock, self,
-            self.store.use_ticket, Live(self.service.acting_for(principal), self.groups, self.clock),
-            self.users.acting_for(principal), self.projects.acting_for(principal), Ownership(self.store.projects).acting_for(principal),
-            self.store.audit.page, self.reports, self.targets.acting_for(principal),
-            StorageQuota(self.store.stored_bytes, self.user_limits, principal),
-        )  # fmt: skip
+            principal=principal,
+            service=service,
+            validator=self.validator.acting_for(principal),
+            submission=self.submission.acting_for(principal),
+            planner=self.planner.acting_for(principal),
+            checkpoints=self.checkpoints.acting_for(principal),
+            deletion=self.deletion.acting_for(principal),
+            drills=self.drills.acting_for(principal),
+            references=self.references.acting_for(principal),
+            queries=self.store.queries(principal),
+            nodes=self.nodes.acting_for(principal),
+            costs=self.costs.acting_for(principal),
+            profiles=self.profiles.acting_for(principal),
+            bundles=self.bundles,
+            roots=self.roots,
+            clock=self.clock,
+            status=self,
+            use_ticket=self.store.use_ticket,
+            live=Live(service, self.groups, self.clock),
+            users=self.users.acting_for(principal),
+            projects=self.projects.acting_for(principal),
+            ownership=Ownership(self.store.projects).acting_for(principal),
+            audit=self.store.audit.page,
+            reports=self.reports,
+            targets=self.targets.acting_for(principal),
+            storage_quota=StorageQuota(self.store.stored_bytes, self.user_limits, principal),
+        )
 
     def pass_age_s(self) -> float | None:
         """Return the seconds since the leading server's last complete pass; None: there was none yet. Raises Unavailable."""
@@ -158,7 +193,7 @@ def assemble(
     isolate_admins: bool = False,
 ) -> Control:
     """Create a server's parts without starting them. ``wake``: starts the next reconciler pass. ``cluster``: name of the Ray cluster.
-    ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer. ``closed``: see Service."""
+    ``keys``: see FernetVault. ``sole``: see Leadership. ``ranks_may_outlive_ray``: see Observer. ``closed``: see SpecValidator."""
     secrets = JobSecrets(store, FernetVault(keys))
     places = roots(storage)
     bundles = Bundles(places.bundles, lambda: require_marker(store, storage))
@@ -166,32 +201,70 @@ def assemble(
     stored, costs = StoredCheckpoints(lambda: require_marker(store, storage)), costs or Costs(store, clock)
     inventory = Inventory(store, stored, folder_of)
     unix_users = ProjectUsers(store, places, uids, isolate_admins)
-    service = Service(
-        store, groups, nodes, clock, wake,
-        secrets=secrets, bundle_exists=bundles.exists, stored=stored, inventory=inventory, folder_of=folder_of,
-        user_limits=user_limits,
+    references = DataReferences(store, places)
+    service = Service(store, clock, wake, secrets, costs, stored, folder_of)
+    validator = SpecValidator(
+        store,
+        clock,
+        costs=costs,
+        stored=stored,
+        inventory=inventory,
+        inputs=InputChecks(places, one_machine=not ranks_may_outlive_ray),
+        references=references,
+        bundle_exists=bundles.exists,
         bundle_url=lambda sha256: bundle_url(sha256, places),
         bundle_files=bundles.list_files,
+        closed=(storage, *closed),
+    )
+    submission = SubmissionService(
+        service,
+        validator,
+        store,
+        clock,
+        wake,
+        secrets=secrets,
+        inventory=inventory,
+        user_limits=user_limits,
         choose_user=unix_users.choose_user,
-        references=DataReferences(store, places),
-        inputs=InputChecks(places, one_machine=not ranks_may_outlive_ray), rules=rules, closed=(storage, *closed), costs=costs,
-    )  # fmt: skip
+    )
+    observer = Observer(store, groups, nodes, secrets, rules or Rules(), clock, folder_of)
+    drills = DrillService(service, references, store, clock, groups, wake)
     leadership = Leadership(leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole)
     projects = Projects(store, wake, places, unix_users)
     measurements = Measurements(store, costs, folder_of)
-    set_loop = SetLoop(store, service, measurements, costs, clock, lambda: leadership.fence, wake)
+    set_loop = SetLoop(store, service, drills, measurements, costs, clock, lambda: leadership.fence, wake)
     reconciler = Reconciler(
         store, groups, nodes, clock, places, wake, leadership, secrets, inventory.settle,
         ranks_may_outlive_ray=ranks_may_outlive_ray, node_pass=NodePass(store.nodes, monitors, clock, wake, proofs=proofs), rules=rules,
         with_user=unix_users.with_user, cost_pass=CostPass(store.limits, costs), member_ended=set_loop.hurry,
         warm_up_pass=WarmUpPass(warm_ups, warm_frameworks, places, secrets, unix_users.with_user) if warm_ups and warm_frameworks else None,
     )  # fmt: skip
-    sets = Reports(store, costs, measurements), set_loop
-    profiles, node_service = Profiles(groups, clock, folder_of), NodeService(store.nodes, nodes, clock, wake)
     return Control(
-        service, node_service, reconciler, leadership, leases, store, bundles, places, clock, costs, profiles, groups,
-        Users(store.people, clock), projects, *sets, Targets(store.outbox, FernetVault(keys), clock, webhook_url),
-    )  # fmt: skip
+        service=service,
+        validator=validator,
+        submission=submission,
+        planner=JobPlanner(validator, observer, store, clock),
+        checkpoints=CheckpointService(service, references, store, clock, stored, inventory),
+        deletion=DeletionService(service, references, store, clock, stored, folder_of),
+        drills=drills,
+        references=references,
+        nodes=NodeService(store.nodes, nodes, clock, wake),
+        reconciler=reconciler,
+        leadership=leadership,
+        leases=leases,
+        store=store,
+        bundles=bundles,
+        roots=places,
+        clock=clock,
+        costs=costs,
+        profiles=Profiles(groups, clock, folder_of),
+        groups=groups,
+        users=Users(store.people, clock),
+        projects=projects,
+        reports=Reports(store, costs, measurements),
+        set_loop=set_loop,
+        targets=Targets(store.outbox, FernetVault(keys), clock, webhook_url),
+    )
 
 
 @contextmanager
@@ -278,7 +351,14 @@ def at_work(control: Control, keep_days: float | None) -> Iterator[None]:
         stack.callback(control.leadership.stop)
         control.leadership.start()
         retention = Retention(
-            control.service, control.store, control.bundles, Uploads(control.roots.uploads), control.clock, leads, keep_days
+            control.deletion,
+            control.references,
+            control.store,
+            control.bundles,
+            Uploads(control.roots.uploads),
+            control.clock,
+            leads,
+            keep_days,
         )
         stack.enter_context(retention.running(STOP_S))
         stack.callback(control.reconciler.stop, STOP_S)

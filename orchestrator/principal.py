@@ -78,6 +78,10 @@ class OnBehalf:
     principal = SERVER
 
     def acting_for(self, principal: Principal) -> Self:
+        """Return a copy that acts for ``principal``, as do the use cases among its parts."""
         bound = copy(self)
         bound.principal = principal
+        for name, part in vars(self).items():
+            if isinstance(part, OnBehalf):
+                setattr(bound, name, part.acting_for(principal))
         return bound

@@ -13,13 +13,20 @@ from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.core.access import AuditEntry
 from orchestrator.core.group_spec import Roots, storage_url
 from orchestrator.core.model import Job
+from orchestrator.jobs.checkpoints import CheckpointService
 from orchestrator.jobs.costs import Costs
+from orchestrator.jobs.deletion import DeletionService
+from orchestrator.jobs.drills import DrillService
 from orchestrator.jobs.files import JobFiles
 from orchestrator.jobs.live import Live
 from orchestrator.jobs.metric_history import MetricHistory
+from orchestrator.jobs.planning import JobPlanner
 from orchestrator.jobs.profiles import Profiles
+from orchestrator.jobs.references import DataReferences
 from orchestrator.jobs.service import Service
 from orchestrator.jobs.sets import Reports
+from orchestrator.jobs.submission import SubmissionService
+from orchestrator.jobs.validation import SpecValidator
 from orchestrator.loop.reconciler import Work
 from orchestrator.node_service import NodeService
 from orchestrator.notices.targets import Targets
@@ -51,6 +58,13 @@ class UseCases:
 
     principal: Principal
     service: Service
+    validator: SpecValidator
+    submission: SubmissionService
+    planner: JobPlanner
+    checkpoints: CheckpointService
+    deletion: DeletionService
+    drills: DrillService
+    references: DataReferences
     queries: JobQueries
     nodes: NodeService
     costs: Costs

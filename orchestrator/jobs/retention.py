@@ -17,7 +17,8 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.errors import NotFound, Refused, Unavailable, Unreadable
-from orchestrator.jobs.service import Service
+from orchestrator.jobs.deletion import DeletionService
+from orchestrator.jobs.references import DataReferences
 from orchestrator.ports import Clock
 from workers.system.background import looping
 
@@ -34,7 +35,8 @@ class Retention:
 
     def __init__(
         self,
-        service: Service,
+        deletion: DeletionService,
+        references: DataReferences,
         store: SqlStore,
         bundles: Bundles,
         uploads: Uploads,
@@ -42,7 +44,11 @@ class Retention:
         leads: Callable[[], bool],
         keep_days: float | None,
     ) -> None:
-        self._service, self._store, self._bundles, self._clock = service, store, bundles, clock
+        self._deletion = deletion
+        self._references = references
+        self._store = store
+        self._bundles = bundles
+        self._clock = clock
         self._uploads, self._leads, self._keep_days = uploads, leads, keep_days
         self._stopping = threading.Event()
 
@@ -56,7 +62,7 @@ class Retention:
             old = self._store.ended_before(now - self._keep_days * DAY, BATCH)
             self._delete_jobs(old, f"it ended more than {self._keep_days:g} days ago")
         self._bundles.remove_parts(now - UNUSED_S)
-        list_needed = self._service.references.list_needed_sources
+        list_needed = self._references.list_needed_sources
         stored = self._bundles.older_than(now - UNUSED_S)  # before reading the jobs, because a submit renews its bundle
         for sha in sorted(stored - list_needed()) if stored else ():
             # Check again: a new job may use a bundle that could not be renewed.
@@ -70,7 +76,7 @@ class Retention:
             if self._stopping.is_set():
                 return
             try:
-                self._service.delete(job_id, why)
+                self._deletion.delete(job_id, why)
             except NotFound:
                 pass
             except (Refused, Unreadable) as error:

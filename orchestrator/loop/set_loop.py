@@ -32,10 +32,12 @@ from orchestrator.core.states import Desired, JobState
 from orchestrator.core.studies.trials import Cluster, Trial
 from orchestrator.errors import Conflict, Forbidden, LeaseLost, NotFound, Refused, Unavailable
 from orchestrator.jobs.costs import Costs
+from orchestrator.jobs.drills import DrillService
 from orchestrator.jobs.event_log import log_events
 from orchestrator.jobs.measurements import Measurements
-from orchestrator.jobs.service import Service, new_job_id
+from orchestrator.jobs.service import Service
 from orchestrator.jobs.start_from import newest_sound
+from orchestrator.jobs.submission import new_job_id
 from orchestrator.ports import Clock
 from workers.system.background import Calls, looping, start_thread
 
@@ -113,6 +115,7 @@ class SetLoop:
         self,
         store: SqlStore,
         service: Service,
+        drills: DrillService,
         measurements: Measurements,
         costs: Costs,
         clock: Clock,
@@ -120,6 +123,7 @@ class SetLoop:
         wake: threading.Event,
     ) -> None:
         self._store, self._service, self._measure, self._costs = store, service, measurements, costs
+        self._drills = drills
         self._clock, self._fence, self._wake = clock, fence, wake
         self._reads: dict[str, _Reads] = {}
         self._conclusions = _Conclusions()
@@ -252,7 +256,7 @@ class SetLoop:
                     (service.resume if desired is Desired.RUN else service.suspend)(job_id)
         for job_id, rank in moves.kills.items():
             with suppress(Refused, NotFound):
-                service.drill(job_id, "kill", rank)
+                self._drills.drill(job_id, "kill", rank)
 
 
 def _inherited(job: Job, warning: Event, now: float) -> Event:

@@ -45,6 +45,7 @@ def store_checkpoints(server: Running, job_id: str, steps: list[int], numbers: i
 def set_prices(server: Running, *prices: Price) -> None:
     vars(server.control)["costs"] = Costs(server.control.store, server.control.clock, prices)
     server.control.service._costs = server.control.costs
+    server.control.validator._costs = server.control.costs
 
 
 def change_job(server: Running, job_id: str, **facts: Any) -> None:

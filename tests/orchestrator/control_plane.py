@@ -15,14 +15,21 @@ from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.model import Job
+from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.costs import Costs
+from orchestrator.jobs.deletion import DeletionService
+from orchestrator.jobs.drills import DrillService
 from orchestrator.jobs.inputs import InputChecks
 from orchestrator.jobs.measurements import Measurements
+from orchestrator.jobs.planning import JobPlanner
 from orchestrator.jobs.references import DataReferences
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
+from orchestrator.jobs.submission import SubmissionService
+from orchestrator.jobs.validation import SpecValidator
 from orchestrator.loop.cost_pass import CostPass
+from orchestrator.loop.observer import Observer
 from orchestrator.loop.reconciler import Reconciler
 from orchestrator.loop.set_loop import SetLoop
 from tests.orchestrator.make import ROOTS, spec
@@ -43,30 +50,41 @@ class Place:
         self.secrets = JobSecrets(store, FernetVault(lambda make: (KEY,)))
         self.inventory = Inventory(store, self.cluster.storage, lambda job: job.id)
         self.costs, self.folder = Costs(store, self.clock, prices), folder
-        self.service = Service(
+        stored = StoredCheckpoints()
+        references = DataReferences(store, ROOTS)
+
+        def folder_of(job: Job) -> str:
+            return str(folder / job.id)
+
+        self.service = Service(store, self.clock, self.wake, self.secrets, self.costs, stored, folder_of)
+        self.validator = SpecValidator(
             store,
-            self.cluster,
-            self.cluster,
             self.clock,
-            self.wake,
-            secrets=self.secrets,
+            costs=self.costs,
+            stored=stored,
+            inventory=self.inventory,
+            inputs=InputChecks(ROOTS, one_machine=True),
+            references=references,
             bundle_exists=lambda sha: sha == "a" * 64,
             bundle_url=str,
-            stored=StoredCheckpoints(),
-            inventory=self.inventory,
-            folder_of=lambda job: str(folder / job.id),
-            inputs=InputChecks(ROOTS, one_machine=True),
-            references=DataReferences(store, ROOTS),
-            costs=self.costs,
         )
+        self.submission = SubmissionService(
+            self.service, self.validator, store, self.clock, self.wake, secrets=self.secrets, inventory=self.inventory
+        )
+        observer = Observer(store, self.cluster, self.cluster, self.secrets, Rules(), self.clock, folder_of)
+        self.planner = JobPlanner(self.validator, observer, store, self.clock)
+        self.deletion = DeletionService(self.service, references, store, self.clock, stored, folder_of)
+        self.drills = DrillService(self.service, references, store, self.clock, self.cluster, self.wake)
         self.lease = leading(SqlLeases(store._engine), self.wake)
-        self.measurements = Measurements(store, self.costs, lambda job: str(folder / job.id))
+        self.measurements = Measurements(store, self.costs, folder_of)
         self.restart()
 
     def restart(self) -> None:
         """Forget what the loops keep in memory."""
         self.loop = self.reconciler()
-        self.sets = SetLoop(self.store, self.service, self.measurements, self.costs, self.clock, lambda: self.lease.fence, self.wake)
+        self.sets = SetLoop(
+            self.store, self.service, self.drills, self.measurements, self.costs, self.clock, lambda: self.lease.fence, self.wake
+        )
 
     def reconciler(self, **changes: Any) -> Reconciler:
         """Another one beside ``loop``, for the same lease."""
@@ -76,7 +94,7 @@ class Place:
 
     def submit(self, **changes: Any) -> Job:
         self.clock.at += 1
-        return self.service.submit(spec(**{**TRAIN, **changes}), None, "")[0]
+        return self.submission.submit(spec(**{**TRAIN, **changes}), None, "")[0]
 
     def look(self, times: int = 1, seconds: float = 1) -> None:
         for _ in range(times):

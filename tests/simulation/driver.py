@@ -22,10 +22,14 @@ from orchestrator.core.spec import JobSpec
 from orchestrator.core.states import AttemptState, Desired, JobState
 from orchestrator.errors import Refused, Unavailable
 from orchestrator.jobs.checkpoint_inventory import Inventory
+from orchestrator.jobs.costs import Costs
+from orchestrator.jobs.deletion import DeletionService
 from orchestrator.jobs.inputs import InputChecks
 from orchestrator.jobs.references import DataReferences
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
+from orchestrator.jobs.submission import SubmissionService
+from orchestrator.jobs.validation import SpecValidator
 from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.node_pass import NodePass
 from orchestrator.loop.reconciler import Reconciler
@@ -84,12 +88,32 @@ class Run:
         self.secrets = JobSecrets(self.store, FernetVault(lambda make: ()))
         ids = iter(range(10**6))
         self.inventory = Inventory(self.store, self.cluster.storage, lambda job: job.id)
-        self.service = Service(
-            self.store, self.cluster, self.cluster, self.clock, self.wake,
-            secrets=self.secrets, bundle_exists=lambda sha: True, bundle_url=str, stored=StoredCheckpoints(), inventory=self.inventory,
-            folder_of=lambda job: job.id, inputs=InputChecks(ROOTS, one_machine=True), new_id=lambda: f"job-{next(ids):012d}",
-            references=DataReferences(self.store, ROOTS),
-        )  # fmt: skip
+        stored = StoredCheckpoints()
+        references = DataReferences(self.store, ROOTS)
+        costs = Costs(self.store, self.clock)
+        self.service = Service(self.store, self.clock, self.wake, self.secrets, costs, stored, lambda job: job.id)
+        validator = SpecValidator(
+            self.store,
+            self.clock,
+            costs=costs,
+            stored=stored,
+            inventory=self.inventory,
+            inputs=InputChecks(ROOTS, one_machine=True),
+            references=references,
+            bundle_exists=lambda sha: True,
+            bundle_url=str,
+        )
+        self.submission = SubmissionService(
+            self.service,
+            validator,
+            self.store,
+            self.clock,
+            self.wake,
+            secrets=self.secrets,
+            inventory=self.inventory,
+            new_id=lambda: f"job-{next(ids):012d}",
+        )
+        self.deletion = DeletionService(self.service, references, self.store, self.clock, stored, lambda job: job.id)
         self.wakes_at = [0.0, 0.0]  # of each server; until then it sleeps
         self.clocks = [JumpyClock(self.clock), JumpyClock(self.clock)]  # of the servers
         self.servers = [self.new_server(0), self.new_server(1)]
@@ -229,7 +253,7 @@ class Run:
 
     def submit(self, spec: dict[str, Any]) -> None:
         try:
-            self.jobs.append(self.service.submit(JobSpec.model_validate(spec), None, "")[0].id)
+            self.jobs.append(self.submission.submit(JobSpec.model_validate(spec), None, "")[0].id)
         except Unavailable:
             return
 
@@ -252,7 +276,7 @@ class Run:
         """Retry twice, like a client that got no response."""
         parent = self.job(job_id)
         try:
-            (child, created), (again, second) = self.service.retry(job_id), self.service.retry(job_id)
+            (child, created), (again, second) = self.submission.retry(job_id), self.submission.retry(job_id)
         except Refused as refused:
             if refused.code != "job_not_final":
                 raise

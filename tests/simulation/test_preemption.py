@@ -206,8 +206,8 @@ def asks(project: str, nodes: int = 1, **fields: Any) -> JobSpec:
 def test_a_plan_names_the_quota_the_victim_and_the_start_and_the_owner_gets_it(gpus: Run) -> None:
     for _ in range(2):
         training(gpus, project="a", gpus_per_node=4)
-    until(gpus, lambda: "minimum run" not in gpus.service.plan(asks("b")).message)
-    plan = gpus.service.plan(asks("b"))
+    until(gpus, lambda: "minimum run" not in gpus.planner.plan(asks("b")).message)
+    plan = gpus.planner.plan(asks("b"))
     assert (
         f"to make room, {gpus.jobs[1]} of project a saves and waits; it fits into the quota of project b, which is 4 GPUs" in plan.message
     )
@@ -215,8 +215,8 @@ def test_a_plan_names_the_quota_the_victim_and_the_start_and_the_owner_gets_it(g
     training(gpus, project="b", gpus_per_node=4)
     assert [job(gpus, number).state for number in range(3)] == [JobState.RUNNING, JobState.PENDING, JobState.RUNNING]
     behind = f"project a has a quota of 4 GPUs, so the job borrows; behind {gpus.jobs[1]}; position 2 in the queue"
-    assert gpus.service.plan(asks("a", preemptible=True)).message.endswith(behind)
-    assert "has no quota, and too few GPUs are outside" in gpus.service.plan(asks("default")).message
+    assert gpus.planner.plan(asks("a", preemptible=True)).message.endswith(behind)
+    assert "has no quota, and too few GPUs are outside" in gpus.planner.plan(asks("default")).message
 
 
 @pytest.mark.parametrize(
@@ -229,7 +229,7 @@ def test_a_plan_names_the_quota_the_victim_and_the_start_and_the_owner_gets_it(g
 )
 def test_what_can_never_run_is_refused_at_submit(gpus: Run, spec: JobSpec, field: str, part: str) -> None:
     with pytest.raises(InvalidSpec) as refused:
-        gpus.service.submit(spec, None, "")
+        gpus.submission.submit(spec, None, "")
     assert [(problem.field, part in problem.message) for problem in refused.value.problems] == [(field, True)]
 
 

@@ -70,11 +70,11 @@ def drill(here: ServerContext, ref: Ref, form: Form) -> Response:
     asked = validated(DrillForm, form)
     if not here.use_ticket(f"drill {asked.key}", here.clock.now()):
         raise ApiProblem(409, "form_used", "this form was sent twice, and only the first time counts. See the job's events for the result")
-    here.service.drill(ref, asked.fault, asked.rank)
+    here.drills.drill(ref, asked.fault, asked.rank)
     return redirect(f"/jobs/{here.service.job(ref).id}")
 
 
 @router.post("/delete")
 def delete(here: ServerContext, ref: Ref) -> Response:
-    here.service.delete(ref)
+    here.deletion.delete(ref)
     return redirect("/jobs")

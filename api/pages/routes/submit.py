@@ -113,12 +113,12 @@ async def _chosen_code(here: UseCases, draft: Draft, upload: IO[bytes] | None) -
 def _review(here: UseCases, request: Request, parent: Job | None, draft: Draft, spec: JobSpec) -> Response:
     changes = spec_form.changes(_as_given(parent), spec) if parent else {}
     if parent is None:
-        origin = here.service.starts_from(here.service.with_defaults(spec))
+        origin = here.validator.starts_from(here.validator.with_defaults(spec))
     else:
-        spec, origin = with_changes(_as_given(parent), changes), here.service.retry_starts_from(parent, draft.start_step())
-    complete = here.service.with_defaults(spec)
-    warnings = here.service.check_script(complete)
-    plan = plan_answer(here.service.plan(complete), origin, complete.caveat, chosen_values(complete, open_fields(spec)), warnings)
+        spec, origin = with_changes(_as_given(parent), changes), here.submission.retry_starts_from(parent, draft.start_step())
+    complete = here.validator.with_defaults(spec)
+    warnings = here.validator.check_script(complete)
+    plan = plan_answer(here.planner.plan(complete), origin, complete.caveat, chosen_values(complete, open_fields(spec)), warnings)
     shown = {"spec": complete, "yaml": spec_form.as_yaml(spec), "changed": sorted(changes), "plan": plan}
     return page(request, "submit/review.html", 200, parent=parent, draft=draft, **shown)
 
@@ -129,8 +129,8 @@ def _as_given(job: Job) -> JobSpec:
 
 def _start(here: UseCases, parent: Job | None, draft: Draft, spec: JobSpec) -> Job:
     if parent is None:
-        return here.service.submit(spec, str(draft.key), fingerprint(spec))[0]
-    return here.service.retry(parent.id, draft.start_step(), str(draft.key), spec_form.changes(_as_given(parent), spec))[0]
+        return here.submission.submit(spec, str(draft.key), fingerprint(spec))[0]
+    return here.submission.retry(parent.id, draft.start_step(), str(draft.key), spec_form.changes(_as_given(parent), spec))[0]
 
 
 def _editor(request: Request, parent: Job | None, draft: Draft, status: int = 200, *problems: FieldError) -> Response:

@@ -28,7 +28,7 @@ Step = Annotated[
 def _resolve(here: UseCases, ref: str, step: Step) -> tuple[str, int]:
     """Return the job's id, and the step as a number."""
     job = here.service.job(ref)
-    return job.id, here.service.latest_step(job) if step == "latest" else step
+    return job.id, here.checkpoints.latest_step(job) if step == "latest" else step
 
 
 @router.get("", summary="List a job's checkpoints")
@@ -41,26 +41,26 @@ def checkpoints(here: ServerContext, ref: Ref, limit: Limit = 50, cursor: Cursor
 @router.get("/{step}", summary="Get a checkpoint")
 def checkpoint(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
     """If a step has several checkpoints, all calls use the newest."""
-    return checkpoint_answer(here.service.checkpoint(*_resolve(here, ref, step)))
+    return checkpoint_answer(here.checkpoints.checkpoint(*_resolve(here, ref, step)))
 
 
 @router.post("/{step}/verify", summary="Verify a checkpoint", dependencies=[no_fields], responses=documented(413))
 def verify(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
     """Reads every byte of the checkpoint, which may take minutes. `problem` describes any damage. Jobs never start from a damaged
     checkpoint."""
-    return checkpoint_answer(here.service.verify_checkpoint(*_resolve(here, ref, step)))
+    return checkpoint_answer(here.checkpoints.verify_checkpoint(*_resolve(here, ref, step)))
 
 
 @router.post("/{step}/pin", summary="Pin a checkpoint", dependencies=[no_fields], responses=documented(409, 413))
 def pin(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
     """KeepStep will not remove this checkpoint until you unpin it. Its job cannot be deleted either. Idempotent."""
-    return checkpoint_answer(here.service.pin_checkpoint(*_resolve(here, ref, step), pinned=True))
+    return checkpoint_answer(here.checkpoints.pin_checkpoint(*_resolve(here, ref, step), pinned=True))
 
 
 @router.post("/{step}/unpin", summary="Unpin a checkpoint", dependencies=[no_fields], responses=documented(409, 413))
 def unpin(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
     """KeepStep may remove this checkpoint again. Returns 409 while another job needs it. Idempotent."""
-    return checkpoint_answer(here.service.pin_checkpoint(*_resolve(here, ref, step), pinned=False))
+    return checkpoint_answer(here.checkpoints.pin_checkpoint(*_resolve(here, ref, step), pinned=False))
 
 
 @router.get(
@@ -70,7 +70,7 @@ def unpin(here: ServerContext, ref: Ref, step: Step) -> answers.Checkpoint:
 )  # fmt: skip
 async def download(here: ServerContext, request: Request, ref: Ref, step: Step) -> Stream:
     """Verifies the data while sending it. If the checkpoint is damaged, the download ends early, before `Content-Length` bytes."""
-    record, archive = await threads.DOWNLOADS.ask(lambda: here.service.checkpoint_archive(*_resolve(here, ref, step)))
+    record, archive = await threads.DOWNLOADS.ask(lambda: here.checkpoints.checkpoint_archive(*_resolve(here, ref, step)))
     reserve_memory(request, archive.memory)
     name = f"{record.job_id}-step-{record.step}.tar"
     headers = {"Content-Length": str(archive.size), "Content-Disposition": f'attachment; filename="{name}"'}

@@ -117,7 +117,7 @@ Submitted = Annotated[Submission, Depends(read_submission, scope="function")]
 async def _with_bundle(here: ServerContext, submitted: Submitted) -> JobSpec:
     spec = submitted.spec
     if submitted.code is not None:
-        await ADMISSION.run(here.service.check_before_storing, spec, submitted.code.files)
+        await ADMISSION.run(here.validator.check_before_storing, spec, submitted.code.files)
         await store_code(here, submitted.code)
     for bundle in (spec.bundle, *(other.get("bundle") for other in (spec.study.others if spec.study else ()))):
         await _keep_bundle(here, bundle)
@@ -162,7 +162,7 @@ def submit(
 
     Returns 201 with the new job. If you repeat a request with the same `Idempotency-Key`, returns 200 with the
     existing job, or 409 if the body is different. A job that no node can run is accepted with the reason `WaitingForNodes`."""
-    job, created = here.service.submit(spec, idempotency_key=key, body_hash=fingerprint(spec))
+    job, created = here.submission.submit(spec, idempotency_key=key, body_hash=fingerprint(spec))
     return _made(here, request, response, job, created)
 
 
@@ -195,11 +195,11 @@ def fingerprint(spec: JobSpec) -> str:
 @router.post("/plan", summary="Plan a job", responses=documented(400, 413, 422), openapi_extra=describe_body())
 def plan(here: ServerContext, submitted: Submitted) -> answers.Plan:
     """Takes the same body as a submit, and checks it. Returns where the job would run now, or why it would wait. Stores nothing."""
-    spec = here.service.with_defaults(submitted.spec)
+    spec = here.validator.with_defaults(submitted.spec)
     chosen = chosen_values(spec, open_fields(submitted.spec))
-    warnings = here.service.check_script(spec, submitted.code.files if submitted.code else None)
+    warnings = here.validator.check_script(spec, submitted.code.files if submitted.code else None)
     warnings += masking_warnings(without_values(spec)[1])
-    return plan_answer(here.service.plan(spec), here.service.starts_from(spec), here.service.caveat(spec), chosen, warnings)
+    return plan_answer(here.planner.plan(spec), here.validator.starts_from(spec), here.validator.caveat(spec), chosen, warnings)
 
 
 @router.get("", summary="List jobs", responses=documented(404, 409, 422))
@@ -308,7 +308,7 @@ def retry(
     """Creates a new job with the spec and secrets of an ended one, and your changes in `set` and `command`. It starts from the newest
     intact checkpoint, or from the one of `step`, and has its own folder in storage. Returns 201 with the new job. Returns 200 with the
     existing retry if you repeat the request with the same `Idempotency-Key`, or while that retry is still active."""
-    job, created = here.service.retry(ref, asked.step, key, asked.changes)
+    job, created = here.submission.retry(ref, asked.step, key, asked.changes)
     return _made(here, request, response, job, created)
 
 
@@ -316,13 +316,13 @@ def retry(
 def delete(here: ServerContext, ref: Ref) -> None:
     """Deletes an ended job with its checkpoints, logs and history. You cannot undo this, so it needs the job's id, not its name. Returns
     409 if the job is still active, has a pinned checkpoint, or another job still needs one of its checkpoints."""
-    here.service.delete(ref)
+    here.deletion.delete(ref)
 
 
 @router.post("/{ref}/drills", summary="Run a drill", responses=documented(404, 409, 413, 422), openapi_extra=body(DrillRequest))
 def drill(here: ServerContext, ref: Ref, asked: Annotated[DrillRequest, Depends(json_body(DrillRequest))]) -> answers.Drill:
     """Injects a real fault into a running job, so that you can watch it recover. The incident is marked as a drill."""
-    return answers.Drill(message=here.service.drill(ref, asked.fault, asked.rank))
+    return answers.Drill(message=here.drills.drill(ref, asked.fault, asked.rank))
 
 
 def component_models() -> list[type[Any]]:

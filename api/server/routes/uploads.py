@@ -54,7 +54,7 @@ async def announce_upload(here: ServerContext, request: Request, upload_id: Uplo
     upload, missing = await _STORAGE.within(STORE_S, partial(_announce, here, upload_id, await _body(request, MAX_MANIFEST), sender))
     await _STORAGE.ask(here.ownership.began if missing else here.ownership.sent, upload_id)
     if upload.complete:
-        await _STORAGE.ask(here.service.references.reopen_upload, upload_id)
+        await _STORAGE.ask(here.references.reopen_upload, upload_id)
     return {"upload": _answer(upload), "missing": missing}
 
 
@@ -83,7 +83,7 @@ async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
     await _STORAGE.ask(_require_own, here, upload_id)
     upload = await _STORAGE.ask(here.uploads.get, upload_id)
     await _STORAGE.ask(here.ownership.require_sole, upload_id, upload.complete)
-    await _STORAGE.run(here.service.references.begin_upload_deletion, upload_id)
+    await _STORAGE.run(here.references.begin_upload_deletion, upload_id)
     await _STORAGE.within(STORE_S, partial(here.uploads.remove, upload_id))
     await _STORAGE.ask(here.ownership.forget, upload_id)
 

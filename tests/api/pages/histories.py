@@ -14,7 +14,7 @@ from orchestrator.core.ledger.periods import HOUR, Period, Share, scaled, stretc
 from orchestrator.core.model import Event, Job
 from orchestrator.core.pace import Pace, Progress
 from orchestrator.core.states import AttemptState, JobState
-from orchestrator.jobs.service import new_job_id
+from orchestrator.jobs.submission import new_job_id
 from tests.api.conftest import Running
 from tests.orchestrator import make
 from workers.contract.messages import CheckpointRecord, FailureClass, FollowUp, Incident, Outcome, RankReport, RankState

@@ -11,7 +11,7 @@ from keepstep.client.errors import SettingsError
 from orchestrator.core.group_spec import group_spec
 from orchestrator.core.model import Event, Job
 from orchestrator.core.states import JobState
-from orchestrator.jobs.service import new_job_id
+from orchestrator.jobs.submission import new_job_id
 from orchestrator.people.project_users import ProjectUsers
 from orchestrator.settings import load
 from tests.api.conftest import Running

@@ -18,7 +18,7 @@ from orchestrator.adapters.db.tables import EVENTS, JOBS
 from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.core.states import JobState
 from orchestrator.jobs.retention import Retention
-from orchestrator.jobs.service import new_job_id
+from orchestrator.jobs.submission import new_job_id
 from tests.api.conftest import Running
 from tests.api.people.conftest import Team
 from tests.api.server_state import change_job, store_checkpoints
@@ -67,7 +67,9 @@ def expire(server: Running) -> None:
     control = server.control
     with control.store._engine.begin() as connection:
         connection.execute(update(EVENTS).values(at=1.0))
-    Retention(control.service, control.store, control.bundles, Uploads(control.roots.uploads), control.clock, lambda: True, 1).once()
+    Retention(
+        control.deletion, control.references, control.store, control.bundles, Uploads(control.roots.uploads), control.clock, lambda: True, 1
+    ).once()
 
 
 def add_old_job(server: Running, origin: Origin | None = None, **fields: Any) -> str:

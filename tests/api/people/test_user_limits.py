@@ -30,7 +30,7 @@ KB_IN_GB = 1e-6
 
 
 def set_limits(server: Running, **limits: Any) -> None:
-    server.control.service.user_limits = replace(server.control.user_limits, **limits)
+    server.control.submission.user_limits = replace(server.control.user_limits, **limits)
 
 
 def set_state(server: Running, job_id: str, state: str) -> None:

@@ -12,7 +12,7 @@ from starlette.types import Message, Receive, Scope, Send
 from api.pages.polling import PollCache
 from api.pages.rendering import POLL
 from api.server import auth
-from orchestrator.principal import SERVER, Principal
+from orchestrator.principal import SERVER, OnBehalf, Principal
 from tests.api.conftest import Running
 from tests.simulation.clock import SimClock
 
@@ -22,6 +22,20 @@ def test_every_use_case_acts_for_the_principal_of_its_own_request(server: Runnin
     users = [{part.principal.user for part in (here.service, here.queries, here.nodes, here.costs, here.profiles)} for here in both]
     assert (users, server.control.service.principal) == ([{"ann"}, {"bob"}], SERVER)
     assert not hasattr(both[0].queries, "save_step")
+
+
+def list_acting_users(holder: object) -> set[str]:
+    users = set()
+    for part in vars(holder).values():
+        if isinstance(part, OnBehalf):
+            users.add(part.principal.user)
+            users.update(list_acting_users(part))
+    return users
+
+
+def test_the_parts_of_a_use_case_act_for_its_principal(server: Running) -> None:
+    assert list_acting_users(server.control.use_cases(Principal("ann", "ann"))) == {"ann"}
+    assert list_acting_users(server.control) == {SERVER.user}
 
 
 def test_no_route_reaches_around_its_use_cases() -> None:

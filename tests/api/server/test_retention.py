@@ -40,7 +40,9 @@ class Yard:
     def look(self, keep_days: float | None) -> None:
         control = self.server.control
         uploads = Uploads(control.roots.uploads)
-        Retention(control.service, control.store, control.bundles, uploads, SteadyClock(), lambda: self.leads, keep_days).once()
+        Retention(
+            control.deletion, control.references, control.store, control.bundles, uploads, SteadyClock(), lambda: self.leads, keep_days
+        ).once()
 
     def ended_job(self, days_ago: float, **spec: object) -> str:
         job_id = str(self.server.submit(**spec)["id"])
@@ -121,7 +123,7 @@ def test_a_running_server_applies_retention_on_its_own(yard: Yard, monkeypatch: 
 
     control = yard.server.control
     old = yard.ended_job(8)
-    monkeypatch.setattr(control.service, "_store", Watched(control.store._engine))
+    monkeypatch.setattr(control.deletion, "_store", Watched(control.store._engine))
     with at_work(control, keep_days=7):
         assert deleted.wait(30)
     assert (yard.ids(), yard.folder(old).exists()) == (set(), False)

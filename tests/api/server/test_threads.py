@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 
 from api.server import threads
-from orchestrator.jobs.service import Service
+from orchestrator.jobs.planning import JobPlanner
 from tests.api.conftest import TOKEN, Running
 
 CLIENTS = 60  # more than all threads that Starlette would give to all routes together
 
 
 def test_requests_of_one_kind_hang(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    begun, free, plan = threading.Semaphore(0), threading.Event(), Service.plan
+    begun, free, plan = threading.Semaphore(0), threading.Event(), JobPlanner.plan
 
     def hanging(*arguments: Any) -> Any:
         begun.release()
@@ -27,7 +27,7 @@ def test_requests_of_one_kind_hang(server: Running, monkeypatch: pytest.MonkeyPa
         return plan(*arguments)
 
     monkeypatch.setattr(threads, "ANSWER_S", 1.0)
-    monkeypatch.setattr(Service, "plan", hanging)
+    monkeypatch.setattr(JobPlanner, "plan", hanging)
     with ThreadPoolExecutor(CLIENTS) as pool:
         asked = [pool.submit(server.http.post, "/api/v1/jobs/plan", json=server.spec()) for _ in range(CLIENTS)]
         try:
@@ -48,14 +48,14 @@ def test_requests_of_one_kind_hang(server: Running, monkeypatch: pytest.MonkeyPa
 
 
 def test_work_that_waits_is_dropped_when_its_client_leaves(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    begun, free, plan = threading.Semaphore(0), threading.Event(), Service.plan
+    begun, free, plan = threading.Semaphore(0), threading.Event(), JobPlanner.plan
 
     def hanging(*arguments: Any) -> Any:
         begun.release()
         free.wait()
         return plan(*arguments)
 
-    monkeypatch.setattr(Service, "plan", hanging)
+    monkeypatch.setattr(JobPlanner, "plan", hanging)
     body = json.dumps(server.spec())
     head = f"POST /api/v1/jobs/plan HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {TOKEN}\r\nContent-Length: {len(body)}\r\n\r\n"
     try:

@@ -19,13 +19,13 @@ from workers.contract.messages import CheckpointCheck, CheckpointRecord
 @pytest.mark.slow
 def test_a_retry_is_a_new_job_that_continues_from_the_newest_checkpoint(place: Place) -> None:
     parent = failed_job(place, secrets={"TOKEN": "hunter2"})
-    assert error_code(place.service.retry, place.submit().id) == "job_not_final"
-    child, created = place.service.retry(parent.id)
+    assert error_code(place.submission.retry, place.submit().id) == "job_not_final"
+    child, created = place.submission.retry(parent.id)
     assert (created, child.parent, child.spec, child.name) == (True, parent.id, parent.spec, parent.name)
     assert child.origin is not None
     assert (child.origin.job_id, child.origin.step) == (parent.id, parent.checkpoint_step)
-    assert place.service.retry(parent.id) == (child, False)
-    assert error_code(place.service.delete, parent.id) == "checkpoint_in_use"
+    assert place.submission.retry(parent.id) == (child, False)
+    assert error_code(place.deletion.delete, parent.id) == "checkpoint_in_use"
     place.look(90)
     ended = place.service.job(child.id)
     assert (ended.state, ended.best_step, ended.failures) == (JobState.SUCCEEDED, 100, ())
@@ -33,11 +33,11 @@ def test_a_retry_is_a_new_job_that_continues_from_the_newest_checkpoint(place: P
     messages = [e.message for e in place.store.events(child.id, 200, None)[0]]
     assert f"resuming from the checkpoint of step {parent.checkpoint_step}" in messages
     assert place.service.job(parent.id) == parent
-    second, created = place.service.retry(parent.id)
+    second, created = place.submission.retry(parent.id)
     assert (created, second.id != child.id) == (True, True)
     place.service.cancel(second.id)
     place.look(3)
-    place.service.delete(parent.id)
+    place.deletion.delete(parent.id)
     assert place.service.job(child.id).parent == parent.id
 
 
@@ -54,7 +54,7 @@ def test_a_retry_continues_at_the_last_step_unless_the_cancel_was_forced(place: 
     if "force" in ending:
         place.service.cancel(job.id, force=True)
     place.look(40)
-    ended, origin = place.service.job(job.id), place.service.retry(job.id)[0].origin
+    ended, origin = place.service.job(job.id), place.submission.retry(job.id)[0].origin
     assert (origin and origin.step) == (None if "force" in ending else ended.best_step)
 
 
@@ -73,10 +73,10 @@ def test_a_retry_skips_states_that_nan_has_ruined(place: Place, marks: list[dict
     place.look()
     records = [CheckpointRecord(job.id, 1, 0, at, f"/c/{at}", 1, 1, 1, at, 0.1, **mark) for at, mark in zip((10, 20), marks, strict=True)]
     place.cluster.storage.commits[job.id] = {record.url: record for record in records}
-    child = place.service.retry(job.id)[0]
+    child = place.submission.retry(job.id)[0]
     assert (child.origin and child.origin.step) == step
     assert ("NaN has ruined the newest state, of step 20" in place.store.events(child.id, 9, None)[0][0].message) == (step != 20)
-    assert place.service.retry_starts_from(place.service.job(job.id), 20) is not None
+    assert place.submission.retry_starts_from(place.service.job(job.id), 20) is not None
     if step is not None:
         follower = place.submit(start_from={"job": job.id})
         assert ("NaN has ruined the newest state" in place.store.events(follower.id, 9, None)[0][0].message) == (step != 20)
@@ -86,43 +86,43 @@ def test_a_retry_skips_states_that_nan_has_ruined(place: Place, marks: list[dict
 def test_a_retry_starts_from_the_requested_step(place: Place) -> None:
     parent = failed_job(place)
     known = place.store.checkpoints(parent.id, 9, None)[0]
-    assert error_code(place.service.retry, parent.id, 7) == "checkpoint_not_found"
-    child, _ = place.service.retry(parent.id, 20)
+    assert error_code(place.submission.retry, parent.id, 7) == "checkpoint_not_found"
+    child, _ = place.submission.retry(parent.id, 20)
     assert child.origin is not None
     assert child.origin.step == 20
-    newest, created = place.service.retry(parent.id)
+    newest, created = place.submission.retry(parent.id)
     assert created
     assert newest.origin is not None
     place.store.save_check(parent.id, CheckpointCheck(known[0].url, place.clock.at + 1, "a byte was changed"))
-    assert error_code(place.service.retry, parent.id, known[0].step) == "checkpoint_damaged"
-    older = place.service.retry(parent.id)[0]
+    assert error_code(place.submission.retry, parent.id, known[0].step) == "checkpoint_damaged"
+    older = place.submission.retry(parent.id)[0]
     assert older.origin is not None
     assert older.origin.step == known[1].step
     for checkpoint in known:
         place.store.save_check(parent.id, CheckpointCheck(checkpoint.url, place.clock.at + 2, "a byte was changed"))
-    assert error_code(place.service.retry, parent.id) == "no_sound_checkpoint"
+    assert error_code(place.submission.retry, parent.id) == "no_sound_checkpoint"
 
 
 @pytest.mark.slow
 def test_a_retry_of_a_retry_that_made_nothing_starts_where_that_one_did(place: Place) -> None:
     parent = failed_job(place)
-    child, _ = place.service.retry(parent.id)
+    child, _ = place.submission.retry(parent.id)
     place.service.cancel(child.id)
     place.look()
-    grandchild, _ = place.service.retry(child.id)
+    grandchild, _ = place.submission.retry(child.id)
     assert (grandchild.parent, grandchild.origin) == (child.id, child.origin)
-    assert error_code(place.service.delete, parent.id) == "checkpoint_in_use"
+    assert error_code(place.deletion.delete, parent.id) == "checkpoint_in_use"
     place.service.cancel(grandchild.id)
     place.look()
-    place.service.delete(parent.id)
-    assert error_code(place.service.retry, child.id) == "parent_deleted"
+    place.deletion.delete(parent.id)
+    assert error_code(place.submission.retry, child.id) == "parent_deleted"
 
 
 def test_a_retry_of_a_job_without_checkpoints_starts_from_zero(place: Place) -> None:
     job = place.submit()
     place.service.cancel(job.id)
     place.look()
-    child, created = place.service.retry(job.id)
+    child, created = place.submission.retry(job.id)
     assert (created, child.origin) == (True, None)
     assert place.store.events(child.id, 9, None)[0][0].message == f"submitted as a retry of job {job.id}; starts from zero"
 
@@ -130,22 +130,22 @@ def test_a_retry_of_a_job_without_checkpoints_starts_from_zero(place: Place) -> 
 @pytest.mark.slow
 def test_a_retry_continues_with_other_settings(place: Place) -> None:
     parent = failed_job(place, secrets={"TOKEN": "hunter2", "OLD": "x"}, env={"LR": "1e-3"})
-    same, _ = place.service.retry(parent.id)
+    same, _ = place.submission.retry(parent.id)
     asked = {"env.LR": "1e-4", "checkpoint.every_steps": 50, "secrets.TOKEN": "new", "secrets.OLD": None}
-    child, created = place.service.retry(parent.id, changes=asked)
+    child, created = place.submission.retry(parent.id, changes=asked)
     assert (created, child.id != same.id, child.origin) == (True, True, same.origin)
     assert (child.spec.env, child.spec.checkpoint.every_steps, child.spec.command) == ({"LR": "1e-4"}, 50, parent.spec.command)
     assert place.secrets.of(child.id, child.spec.secrets).values == {"TOKEN": "new"}
-    assert place.service.retry(parent.id, changes=asked) == (child, False)
-    assert place.service.retry(parent.id) == (same, False)
-    assert error_code(lambda: place.service.retry(parent.id, changes={**asked, "secrets.TOKEN": "newer"})) == "retry_is_active"
+    assert place.submission.retry(parent.id, changes=asked) == (child, False)
+    assert place.submission.retry(parent.id) == (same, False)
+    assert error_code(lambda: place.submission.retry(parent.id, changes={**asked, "secrets.TOKEN": "newer"})) == "retry_is_active"
     message = place.store.events(child.id, 9, None)[0][0].message
     assert message.endswith("; changed: checkpoint.every_steps, env.LR, secrets.OLD, secrets.TOKEN")
-    assert error_code(lambda: place.service.retry(parent.id, changes={"bundle": "b" * 64})) == "bundle_not_found"
-    assert place.service.retry(parent.id, changes={"bundle": "a" * 64})[0].spec.bundle == "a" * 64
-    place.service.retry(parent.id, None, "key", {"priority": 7})
+    assert error_code(lambda: place.submission.retry(parent.id, changes={"bundle": "b" * 64})) == "bundle_not_found"
+    assert place.submission.retry(parent.id, changes={"bundle": "a" * 64})[0].spec.bundle == "a" * 64
+    place.submission.retry(parent.id, None, "key", {"priority": 7})
     with pytest.raises(KeyReused):
-        place.service.retry(parent.id, None, "key", {"priority": 8})
+        place.submission.retry(parent.id, None, "key", {"priority": 8})
 
 
 @pytest.mark.slow
@@ -155,13 +155,13 @@ def test_a_job_starts_from_a_checkpoint_of_another(place: Place) -> None:
         job = place.submit(start_from={"job": ref}, name="source", command=["train", "100"])
         assert job.origin is not None
         assert (job.parent, job.origin.job_id, job.origin.step) == (None, source.id, source.checkpoint_step)
-        assert error_code(place.service.delete, source.id) == "checkpoint_in_use"
+        assert error_code(place.deletion.delete, source.id) == "checkpoint_in_use"
         place.look(90)
         assert (place.service.job(job.id).state, place.service.job(job.id).best_step) == (JobState.SUCCEEDED, 100)
         messages = [e.message for e in place.store.events(job.id, 200, None)[0]]
         assert f"resuming from the checkpoint of step {source.checkpoint_step}" in messages
-        place.service.delete(job.id)  # else it is the newest of that name
-    older = place.service.starts_from(spec(start_from={"job": source.id, "step": 20}))
+        place.deletion.delete(job.id)  # else it is the newest of that name
+    older = place.validator.starts_from(spec(start_from={"job": source.id, "step": 20}))
     assert older is not None
     assert older.step == 20
 
@@ -193,10 +193,10 @@ def test_only_a_pinned_checkpoint_of_a_running_job_is_taken(place: Place) -> Non
         place.look()
     wanted = spec(start_from={"job": source.id})
     with pytest.raises(InvalidSpec, match=f"pin it first: `keepstep checkpoints pin {source.id} 40`"):
-        place.service.starts_from(wanted)
+        place.validator.starts_from(wanted)
     (older,) = (c for c in place.store.checkpoints(source.id, 9, None)[0] if c.step == 20)
     place.store.save_pin(source.id, older.url, 1.0)
-    origin = place.service.starts_from(wanted)
+    origin = place.validator.starts_from(wanted)
     assert origin is not None
     assert origin.step == 20
 
@@ -210,7 +210,7 @@ def test_a_retry_finds_checkpoints_that_were_never_reported(place: Place) -> Non
     for step in (900, 920):
         url = f"/storage/jobs/{parent.id}/{step}.1.0"
         folder[url] = replace(newest, step=step, url=url, committed_at=newest.committed_at + step)
-    child, _ = place.service.retry(parent.id)
+    child, _ = place.submission.retry(parent.id)
     assert child.origin is not None
     assert (child.origin.step, child.origin.url in folder) == (920, True)
     listed = place.store.checkpoints(parent.id, 99, None)[0]

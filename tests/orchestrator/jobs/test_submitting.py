@@ -8,7 +8,7 @@ from orchestrator.core.scheduling.answers import Placement, Waiting
 from orchestrator.core.spec import JOB_ID
 from orchestrator.core.states import JobState
 from orchestrator.errors import KeyReused, Refused
-from orchestrator.jobs.service import new_job_id
+from orchestrator.jobs.submission import new_job_id
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.jobs.outcomes import error_code
 from tests.orchestrator.make import spec
@@ -29,23 +29,23 @@ def test_a_job_runs_to_its_end(place: Place) -> None:
 
 
 def test_submit_is_idempotent_by_key(place: Place) -> None:
-    first, new = place.service.submit(spec(), "key", "hash")
-    again, renewed = place.service.submit(spec(), "key", "hash")
+    first, new = place.submission.submit(spec(), "key", "hash")
+    again, renewed = place.submission.submit(spec(), "key", "hash")
     assert (first.id, new, renewed) == (again.id, True, False)
     with pytest.raises(KeyReused):
-        place.service.submit(spec(), "key", "other")
+        place.submission.submit(spec(), "key", "other")
 
 
 def test_a_bundle_must_have_been_uploaded(place: Place) -> None:
     assert place.submit(bundle="a" * 64).spec.bundle == "a" * 64
-    assert error_code(place.service.submit, spec(bundle="b" * 64), None, "") == "bundle_not_found"
+    assert error_code(place.submission.submit, spec(bundle="b" * 64), None, "") == "bundle_not_found"
 
 
 def test_plan_predicts_the_placement_and_changes_nothing(place: Place) -> None:
-    assert isinstance(place.service.plan(spec()), Placement)
+    assert isinstance(place.planner.plan(spec()), Placement)
     place.submit(resources={"cpus_per_node": 4})
     place.clock.at += 1
-    answer = place.service.plan(spec())
+    answer = place.planner.plan(spec())
     assert isinstance(answer, Waiting)
     assert answer.message.endswith("position 1 in the queue")
     assert len(place.store.jobs(None, {}, 50, None)[0]) == 1

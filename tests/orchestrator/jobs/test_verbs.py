@@ -117,11 +117,12 @@ def test_every_verb_does_what_its_table_says(place: Place, verb: Verb, at: Stand
     known = place.store.save_intent(replace(job, desired=desired), Event(job.id, 1.0, "Wanted", "so it was"))
     place.store.save_step(JobStep(replace(known, state=state, ended_at=1.0 if state.final else None), None), place.lease.require())
     before, said = place.service.job(job.id), TABLE[verb][at]
+    service = {Verb.RETRY: place.submission, Verb.DELETE: place.deletion}.get(verb, place.service)
     if not isinstance(said, Effect):
-        assert error_code(getattr(place.service, verb), job.id) == said
+        assert error_code(getattr(service, verb), job.id) == said
         assert place.service.job(job.id) == before
         return
-    getattr(place.service, verb)(job.id)
+    getattr(service, verb)(job.id)
     if verb is Verb.RETRY:
         assert place.service.job(job.id) == before
         assert {j.parent for j in place.store.jobs(None, {}, 9, None)[0]} == {job.id, None}
@@ -136,20 +137,20 @@ def test_only_an_ended_job_that_keeps_nothing_pinned_is_deleted(place: Place, tm
     other, job = place.submit(), place.submit()
     folder = tmp_path / "jobs" / job.id
     (folder / "checkpoints").mkdir(parents=True)
-    assert error_code(place.service.delete, job.id) == "job_not_final"
-    assert error_code(place.service.delete, "a") == "id_needed"
+    assert error_code(place.deletion.delete, job.id) == "job_not_final"
+    assert error_code(place.deletion.delete, "a") == "id_needed"
     place.look(40)
     record = CheckpointRecord(job.id, 1, 0, 20, str(folder / "checkpoints/x"), 1, 1, 1, 1.0, 1.0)
     known = place.service.job(job.id)
     place.store.save_step(JobStep(known, None, checkpoints=(record,)), place.lease.require())
     place.store.save_pin(job.id, record.url, 1.0)
-    assert error_code(place.service.delete, job.id) == "checkpoint_pinned"
+    assert error_code(place.deletion.delete, job.id) == "checkpoint_pinned"
     assert folder.exists()
     place.store.save_pin(job.id, record.url, None)
-    place.service.delete(job.id)
+    place.deletion.delete(job.id)
     assert not folder.exists()
     assert error_code(place.service.job, job.id) == "job_not_found"
-    assert error_code(place.service.delete, job.id) == "job_not_found"
+    assert error_code(place.deletion.delete, job.id) == "job_not_found"
     assert place.store.events(job.id, 50, None)[0] == []
     assert place.service.job(other.id).state is JobState.SUCCEEDED
 
@@ -161,9 +162,9 @@ def test_a_job_whose_folder_cannot_be_removed_is_kept(place: Place, tmp_path: Pa
     with monkeypatch.context() as patched:
         patched.setattr("os.rmdir", lambda *_, **__: None)
         with pytest.raises(Unavailable, match="cannot be removed"):
-            place.service.delete(job.id)
+            place.deletion.delete(job.id)
     assert place.service.job(job.id).id == job.id
-    place.service.delete(job.id)
+    place.deletion.delete(job.id)
     assert error_code(place.service.job, job.id) == "job_not_found"
 
 
@@ -179,9 +180,9 @@ def test_cancel_at_any_moment_leaves_nothing(place: Place, looks: int) -> None:
 
 def test_drills_need_a_running_job_and_a_valid_rank(place: Place) -> None:
     job = place.submit()
-    assert error_code(place.service.drill, job.id, "kill", 0) == "job_not_running"
+    assert error_code(place.drills.drill, job.id, "kill", 0) == "job_not_running"
     place.look(8)
     assert place.service.job(job.id).state is JobState.RUNNING
-    assert error_code(place.service.drill, job.id, "kill", 1) == "rank_out_of_range"
-    assert place.service.drill(job.id, "kill", 0) == "kill: rank 0"
-    assert error_code(place.service.drill, job.id, "kill", 0) == "drill_not_possible"
+    assert error_code(place.drills.drill, job.id, "kill", 1) == "rank_out_of_range"
+    assert place.drills.drill(job.id, "kill", 0) == "kill: rank 0"
+    assert error_code(place.drills.drill, job.id, "kill", 0) == "drill_not_possible"

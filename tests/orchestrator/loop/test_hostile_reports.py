@@ -84,7 +84,7 @@ class HostileJob(Place):
         self.service.cancel(self.id, force=True)
         self.look(15, 10)
         assert (self.job.state, self.cluster.groups) == (JobState.CANCELLED, {})
-        self.service.delete(self.id)
+        self.deletion.delete(self.id)
         assert self.store.job(self.id) is None
 
 

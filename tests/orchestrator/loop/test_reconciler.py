@@ -212,7 +212,7 @@ def test_a_job_with_locked_secrets_holds_up_no_other(place: Place) -> None:
     everything = {"resources": {"cpus_per_node": 4}}
     place.submit(secrets={"TOKEN": "hunter2"}, priority=90, **everything)
     place.secrets._vault = FernetVault(lambda make: ())  # as after a start without the key
-    planned = place.service.plan(spec(priority=10, **everything))
+    planned = place.planner.plan(spec(priority=10, **everything))
     free = place.submit(name="free", priority=10, **everything)
     place.look()
     assert {key[0] for key in place.cluster.groups} == {free.id}

@@ -47,9 +47,9 @@ def test_the_end_of_the_parent_decides(lab: Lab, end: JobState, run: str, early:
 def test_a_suspension_or_restart_is_no_end_and_the_wait_is_not_time_in_the_queue(lab: Lab) -> None:
     parent = lab.submit(command=["train", "300"])
     child = lab.submit(name="b", after=[{"job": parent.id, "state": "ended"}])
-    assert lab.service.plan(spec(after=[{"job": child.id}])).message == f"waits until b ({child.id}) has succeeded"  # type: ignore[union-attr]
+    assert lab.planner.plan(spec(after=[{"job": child.id}])).message == f"waits until b ({child.id}) has succeeded"  # type: ignore[union-attr]
     lab.until(parent, lambda job: job.step)
-    lab.service.drill(parent.id, "kill", 0)
+    lab.drills.drill(parent.id, "kill", 0)
     lab.until(parent, lambda job: job.restarts)
     lab.service.suspend(parent.id)
     lab.look(20, 100)
@@ -81,7 +81,7 @@ def test_a_child_reads_the_output_of_the_best_member(lab: Lab) -> None:
     assert group_spec(child, attempt, ROOTS).inputs[0].url == f"/storage/jobs/{best}/outputs/model"
     for needed in (best, sweep.id):
         with pytest.raises(Refused, match=f"an input of {child.id}"):
-            lab.service.delete(needed)
+            lab.deletion.delete(needed)
 
 
 def test_an_unknown_parent_is_refused(lab: Lab) -> None:

@@ -29,14 +29,14 @@ SECRETS = {"TOKEN": "old-value", "OTHER": "kept-value"}
     ],
 )
 def test_refusals_quote_no_secret(lab: Lab, changes: dict[str, Any]) -> None:
-    job, _ = lab.service.submit(spec(secrets=SECRETS), None, "")
+    job, _ = lab.submission.submit(spec(secrets=SECRETS), None, "")
     with pytest.raises(InvalidSpec) as refusal:
         lab.service.change(job.id, changes)
     assert "hush" not in str(refusal.value)
 
 
 def test_a_colleague_changes_the_priority_but_no_secret(lab: Lab) -> None:
-    job, _ = lab.service.submit(spec(secrets=SECRETS), None, "")
+    job, _ = lab.submission.submit(spec(secrets=SECRETS), None, "")
     audited: dict[str, str] = {}
     colleague = lab.service.acting_for(Principal("sam", "sam", UserRole.SUBMITTER, frozenset({"default"}), facts=audited))
     assert colleague.change(job.id, {"priority": 70}).spec.priority == 70
@@ -48,7 +48,7 @@ def test_a_colleague_changes_the_priority_but_no_secret(lab: Lab) -> None:
 @pytest.mark.slow
 def test_running_and_later_members_get_the_changes(lab: Lab) -> None:
     wanted = spec(command=["train", "40"], secrets=SECRETS, sweep={"parameters": {"X": [1, 2]}, "max_parallel": 1})
-    sweep, _ = lab.service.submit(wanted, None, "")
+    sweep, _ = lab.submission.submit(wanted, None, "")
     while not lab.cluster.groups:
         lab.look()
     lab.service.change(sweep.id, {"priority": 70, "secrets.TOKEN": "new-value"})

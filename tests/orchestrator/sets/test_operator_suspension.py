@@ -23,7 +23,7 @@ def is_suspended(job: Job) -> bool:
 @pytest.mark.parametrize("order", [(OPERATOR,), (OWNER, OPERATOR), (OPERATOR, OWNER)], ids=["operator", "owner first", "owner again"])
 def test_only_an_operator_resumes(lab: Lab, order: tuple[Principal, ...]) -> None:
     owner = lab.service.acting_for(OWNER)
-    job, _ = owner.submit(spec(), None, "")
+    job, _ = lab.submission.acting_for(OWNER).submit(spec(), None, "")
     for principal in order:
         lab.service.acting_for(principal).suspend(job.id)
         lab.look()
@@ -43,7 +43,7 @@ def test_only_an_operator_resumes(lab: Lab, order: tuple[Principal, ...]) -> Non
 @pytest.mark.parametrize("suspends_member", [False, True])
 def test_a_sweep_and_a_retry_are_no_way_around(lab: Lab, suspends_member: bool) -> None:
     owner = lab.service.acting_for(OWNER)
-    sweep, _ = owner.submit(spec(command=["train", "900"], sweep={"parameters": {"X": [1]}}), None, "")
+    sweep, _ = lab.submission.acting_for(OWNER).submit(spec(command=["train", "900"], sweep={"parameters": {"X": [1]}}), None, "")
     lab.look(2)
     (member,) = lab.members(sweep)
     suspended, other = (member, sweep) if suspends_member else (sweep, member)
@@ -57,5 +57,5 @@ def test_a_sweep_and_a_retry_are_no_way_around(lab: Lab, suspends_member: bool) 
     lab.until(sweep)
     for job in (sweep, member):
         with pytest.raises(Forbidden, match="to retry it"):
-            owner.retry(job.id)
-    assert lab.service.acting_for(OPERATOR).retry(sweep.id)[1]
+            lab.submission.acting_for(OWNER).retry(job.id)
+    assert lab.submission.acting_for(OPERATOR).retry(sweep.id)[1]

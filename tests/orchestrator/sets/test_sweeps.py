@@ -104,15 +104,15 @@ def test_the_retry_of_a_cancelled_sweep_repeats_no_step(lab: Lab) -> None:
     lab.service.cancel(job.id)
     assert (lab.until(job).state, {member.state for member in lab.members(job)}) == (S.CANCELLED, {S.CANCELLED})
     assert lab.get(job).message == "cancelled; 9 members: 9 cancelled"
-    retry = lab.until(lab.service.retry(job.id)[0])
+    retry = lab.until(lab.submission.retry(job.id)[0])
     assert [(member.name, member.origin and member.origin.step, member.step) for member in lab.members(retry)] == [
         ("a-4", 10, 30), ("a-5", 10, 90), ("a-6", 10, 30)
     ]  # fmt: skip
     assert "X=5" in retry.message
     with pytest.raises(Refused, match=f"delete {retry.id} first"):
-        lab.service.delete(job.id)
+        lab.deletion.delete(job.id)
     for each in (retry, job):
-        lab.service.delete(each.id)
+        lab.deletion.delete(each.id)
     assert (lab.members(job), list(lab.folder.iterdir())) == ([], [])
 
 
@@ -122,9 +122,9 @@ def test_an_array_fails_with_one_member_and_its_retry_runs_only_that_one(lab: La
     lab.look()
     lab.service.cancel(lab.members(job)[1].id)
     with pytest.raises(Refused, match="still needs"):
-        lab.service.delete(lab.until(lab.members(job)[1]).id)
+        lab.deletion.delete(lab.until(lab.members(job)[1]).id)
     assert lab.until(job).message.startswith("1 of 3 members failed or were cancelled")
-    retry = lab.until(lab.service.retry(job.id)[0])
+    retry = lab.until(lab.submission.retry(job.id)[0])
     assert (retry.state, [member.name for member in lab.members(retry)]) == (S.SUCCEEDED, ["a-1"])
 
 
@@ -152,7 +152,7 @@ def test_a_member_that_was_cancelled_at_its_rung_is_not_promoted(lab: Lab) -> No
 @pytest.mark.slow
 def test_a_retry_with_other_code_keeps_no_score(lab: Lab) -> None:
     job = lab.until(sweep(lab, 2, 20, **LOSS))
-    retries = [lab.until(lab.service.retry(job.id, changes=changes)[0]) for changes in ({"priority": 7}, {"env.DATA": "v2"})]
+    retries = [lab.until(lab.submission.retry(job.id, changes=changes)[0]) for changes in ({"priority": 7}, {"env.DATA": "v2"})]
     assert [len(lab.members(retry)) for retry in retries] == [0, 2]
 
 
@@ -176,7 +176,7 @@ def test_a_refused_deletion_deletes_no_member(lab: Lab) -> None:
     job = lab.until(sweep(lab, 3, 20, **LOSS))
     lab.submit(start_from={"job": "a-1"})
     with pytest.raises(Refused, match="still needs it"):
-        lab.service.delete(job.id)
+        lab.deletion.delete(job.id)
     assert (len(lab.members(job)), lab.get(job).deleting_at) == (3, None)
 
 
@@ -186,7 +186,7 @@ def test_the_best_member_stays_for_a_job_that_awaits_the_sweeps_output(lab: Lab)
     reader = lab.submit(after=[{"job": job.id}], inputs={"base": {"job": job.id, "output": "model"}})
     job = lab.until(job)
     with pytest.raises(Refused, match=reader.id):
-        lab.service.delete(job.results_id)
+        lab.deletion.delete(job.results_id)
     (loser,) = (member for member in lab.members(job) if member.id != job.results_id)
     assert lab.store.begin_delete(loser.id, lab.clock.now()) == []
 

@@ -19,7 +19,7 @@ from orchestrator.core.references import DataReference, ReferenceKind
 from orchestrator.core.spec_errors import InvalidSpec
 from orchestrator.errors import Gone
 from orchestrator.jobs.references import DataReferences
-from orchestrator.jobs.service import new_job_id
+from orchestrator.jobs.submission import new_job_id
 from tests.orchestrator.make import ROOTS, spec
 from workers.contract.messages import CheckpointRecord
 

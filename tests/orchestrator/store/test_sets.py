@@ -23,10 +23,10 @@ def test_a_sweep_from_its_limit_to_its_retry_and_deletion(store: SqlStore, tmp_p
     lab.until(sweep, lambda job: job.set_state and job.set_state.rung)
     lab.service.cancel(sweep.id, force=True)
     assert lab.until(child).reason == "ParentEnded"
-    retry = lab.until(lab.service.retry(sweep.id)[0])
+    retry = lab.until(lab.submission.retry(sweep.id)[0])
     assert Reports(store, lab.costs, lab.measurements).report(retry, 3)["data"]["best"]["values"] == {"X": "5"}
     assert store.ledger.failures(0.0, lab.clock.now())[1] > 0
     for job in (retry, sweep):
-        lab.service.delete(job.id)
+        lab.deletion.delete(job.id)
     assert [group.name for group in lab.costs.usage("job")[0]] == ["a", "a"]
     lab.loop.stop()
