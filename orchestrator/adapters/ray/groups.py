@@ -49,6 +49,12 @@ LISTED_PER_S = 200  # reservations, on average, in the search for orphans
 REPORT_S = 2.0
 DRILL_S = 20.0  # one kind of drill reads and writes storage
 EXEC_S = 5.0
+# We pass arguments by name. If Ray cannot load the class of an older agent, it accepts no others.
+EXEC_PARAMETERS = {
+    "write_exec": ("token", "given"),
+    "read_exec": ("token", "number"),
+    "end_exec": ("token",),
+}
 NODE_S = 0.02  # to reserve one more node
 HEAD_START = 16  # agents that the server creates itself
 CLOSE_S = 15.0
@@ -212,10 +218,12 @@ class RayGroups:
         return node, command
 
     def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:
+        arguments = dict(zip(EXEC_PARAMETERS[method], args, strict=True))
+
         def ask() -> Any:
             try:
                 if (agent := _actor(agent_name(group_key(job_id, attempt), node))) is not None:
-                    return ray.get(getattr(agent, method).remote(*args), timeout=EXEC_S)
+                    return ray.get(getattr(agent, method).remote(**arguments), timeout=EXEC_S)
             except ray.exceptions.RayTaskError as error:
                 raise ValueError(str(error.cause)) from None
             except ray.exceptions.ActorDiedError:
