@@ -43,6 +43,6 @@ def run_job(home: Path, script: str, warm: WarmLauncher | None = None, framework
         async with ranked(home, script, warm=warm, framework=framework, gpus_per_node=1, **changes) as one:
             (report,) = await one.all_ended()
             assert report.exit_code == 0, one.log(0)
-            return one.log(0), " ".join(f"{reason}: {text}" for _, reason, text in one.ranks.notes)
+            return one.log(0), " ".join(f"{reason}: {text}" for _, reason, text in one.context.notes)
 
     return asyncio.run(job())

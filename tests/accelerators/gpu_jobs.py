@@ -28,7 +28,7 @@ def ends_of(script: str, folder: Path, ranks: int, secrets: Secrets = NO_SECRETS
     async def run() -> list[RankReport]:
         async with led(led_spec(folder, processes_per_node=ranks, gpus_per_node=2, **changes), script, secrets) as job:
             (agent,) = job.agents
-            await job.until(lambda: agent.ranks.ready, within=120, look=False)
+            await job.until(lambda: agent.parts.launcher.ready, within=120, look=False)
             await job.launch()
             await job.until(lambda: all(report.ended_at for report in agent.ranks.reports()), within=120, look=False)
             return list(agent.ranks.reports())

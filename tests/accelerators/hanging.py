@@ -20,7 +20,7 @@ async def prove_hang(home: Path, env: dict[str, str], command: str = "python cas
         for certain in (False, True):
             while True:  # on a busy machine, a rank may answer too late
                 stacks = {s.rank: s for s in await asyncio.to_thread(take_stacks, one.ranks.pids(), one.shm)}
-                proved = is_certain(one.ranks.spec, one.ranks.reports(), stacks)
+                proved = is_certain(one.context.spec, one.ranks.reports(), stacks)
                 assert certain or not proved
                 if stacks[0].pending and stacks[1].own.frames and proved is certain:
                     break

@@ -31,11 +31,11 @@ def test_the_interface_in_a_file_of_nccl_wins(tmp_path: Path, line: str, interfa
         one = Ranked(tmp_path, "", 1, env={"NCCL_CONF_FILE": "nccl.conf"})
         (one.work / "nccl.conf").write_text(f"NCCL_DEBUG=WARN\n{line}\n")
         try:
-            one.ranks.start_launcher(one.work)
-            return one.ranks.launcher_variables
+            one.launcher.start(one.work)
+            return one.launcher.variables
         finally:
-            one.ranks.close()
-            sweep(one.ranks.spec.key)
+            one.close()
+            sweep(one.context.spec.key)
 
     env = asyncio.run(variables())
     assert (env.get("NCCL_SOCKET_IFNAME"), env["GLOO_SOCKET_IFNAME"]) == (interface, "lo")

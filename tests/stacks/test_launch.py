@@ -45,7 +45,7 @@ def test_a_rank_starts_with_its_libraries_and_with_deepspeed_turned_on(tmp_path:
     async def case() -> str:
         async with ranked(tmp_path, SCRIPT, command=command, framework="pytorch", env=env) as one:
             await one.all_ended()
-            assert not one.ranks.notes
+            assert not list(one.context.notes)
             return one.log(0)
 
     log = asyncio.run(case())

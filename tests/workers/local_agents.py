@@ -72,7 +72,7 @@ class Led:
 
     async def call(self, order: AgentOrder[Any], without: Collection[int] = ()) -> dict[int, Any]:
         """Send an order to all agents. As with Ray, an agent finishes it even if the caller stops waiting."""
-        orders = [asyncio.ensure_future(agent.apply(1, order)) for agent in self.agents if agent.index not in without]
+        orders = [asyncio.ensure_future(agent.apply(1, order)) for agent in self.agents if agent.context.index not in without]
         answers = await asyncio.gather(*map(asyncio.shield, orders), return_exceptions=True)
         for answer in answers:
             if isinstance(answer, BaseException):
@@ -87,7 +87,7 @@ class Led:
             await asyncio.sleep(0.5)
 
     def seen(self) -> Observation:
-        agents = tuple(AgentSeen(a.index, a.status()) for a in self.agents)
+        agents = tuple(AgentSeen(a.context.index, a.status()) for a in self.agents)
         return Observation(agents, tasks=frozenset(self.tasks.running), storage_hangs=self.tasks.storage_hangs)
 
     async def look(self) -> None:
@@ -130,12 +130,12 @@ class Led:
         return [message for found, message in self.events() if found == reason and part in message]
 
     async def launch(self, restore: RestoreOrder = NOTHING) -> None:
-        await self.until(lambda: all(a.ranks.ready for a in self.agents))
+        await self.until(lambda: all(a.parts.launcher.ready for a in self.agents))
         await self.stop()
         self.generation += 1
         self.group = replace(self.group, generation=self.generation)
         order = LaunchOrder(self.generation, restore, restore.step + 1, "127.0.0.1", 1, False)
-        orders = wired(order, self.spec, [agent.port.address for agent in self.agents])
+        orders = wired(order, self.spec, [agent.parts.port.address for agent in self.agents])
         for agent, own in zip(self.agents, orders, strict=True):
             await agent.apply(1, LaunchRanks(own), SavedGroup(1, self.generation, self.group))
 

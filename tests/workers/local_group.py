@@ -21,6 +21,7 @@ from workers.agent.address import NodeGone
 from workers.agent.copy_holder import CopyHolder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
+from workers.contract.orders import Close
 from workers.contract.secrets import Secrets
 from workers.coordinator import agents
 from workers.coordinator.actor import Coordinator
@@ -37,6 +38,9 @@ class Actor:
 
     def __getattr__(self, order: str) -> Any:
         return SimpleNamespace(remote=lambda *args: asyncio.ensure_future(self._answer(order, *pickle.loads(pickle.dumps(args)))))
+
+    async def close_agent(self) -> None:
+        await self.agent.apply(self.agent.leader.term, Close())
 
     async def _answer(self, order: str, *args: Any) -> Any:
         await self.answers.wait()
@@ -120,7 +124,7 @@ class Group:
     async def lose_agents(self) -> None:
         """With all that they kept."""
         for actor in self.actors.values():
-            await actor.agent._close()
+            await actor.close_agent()
             actor.died = True
 
     async def lose_nodes(self, *places: NodePlace) -> None:
@@ -128,7 +132,7 @@ class Group:
         for place in places:
             self._lost.add(place.node_id)
             self.actors[place.index].died = True
-        await asyncio.gather(*(self.actors[place.index].agent._close() for place in places))
+        await asyncio.gather(*(self.actors[place.index].close_agent() for place in places))
         for place in places:
             for task in self.actors[place.index].agent._tasks:
                 task.cancel()
@@ -139,8 +143,8 @@ class Group:
         self.placed.clear()
         self.actors[index].died = True
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("workers.agent.supervisor.remove_folders", lambda key, keep_snapshots: None)
-            await agent._close()
+            patch.setattr("workers.agent.parts.remove_folders", lambda key, keep_snapshots: None)
+            await self.actors[index].close_agent()
         for task in agent._tasks:
             task.cancel()
         self.placed.set()

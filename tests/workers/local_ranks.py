@@ -12,8 +12,11 @@ from typing import Any, TypeVar
 
 from keepstep.protocol.report import Source
 from tests.workers.make import spec
+from workers.agent.job_environment import JobEnvironment
+from workers.agent.launcher_client import LauncherClient
 from workers.agent.network_interface import LOOPBACK
-from workers.agent.ranks import Ranks
+from workers.agent.node_context import NodeContext
+from workers.agent.ranks import open_ranks
 from workers.agent.warm_inventory import find_process
 from workers.agent.warm_launchers import WarmLauncher
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
@@ -44,8 +47,17 @@ class Ranked:
         made = spec(nodes=1, processes_per_node=ranks, storage_url=str(home / "storage"), **fields | changes)
         place = node_mark(made.key, 0, "tests")
         make_folders(place)
-        self.ranks = Ranks(made, place, 0, self.shm, temporary_folder(place), home / "logs", lambda: None, LOOPBACK, secrets)
         self.logs = home / "logs"
+        self.context = NodeContext(made, 0, place, self.shm, temporary_folder(place), self.logs, lambda: None)
+        environment = JobEnvironment(self.context, LOOPBACK)
+        environment.use_secrets(secrets)
+        self.launcher = LauncherClient(self.context, environment)
+        self.ranks = open_ranks(self.context, environment, self.launcher)
+
+    def close(self) -> None:
+        self.context.storage.close()
+        self.launcher.close()
+        self.ranks.close()
 
     async def until(self, look: Callable[[], Seen]) -> Seen:
         """Return the first true result. Reads status pages and processes the same way as the agent."""
@@ -79,14 +91,14 @@ async def ranked(
 ) -> AsyncIterator[Ranked]:
     """The ranks of generation 0 have been launched; at the end nothing of them is left."""
     one = Ranked(home, script, ranks, **changes)
-    one.ranks.warm, one.ranks.runtime = warm, runtime
+    one.launcher.use_runtime(runtime, warm)
     try:
-        one.ranks.start_launcher(one.work)
-        await one.until(lambda: one.ranks.ready)
+        one.launcher.start(one.work)
+        await one.until(lambda: one.launcher.ready)
         peers = tuple(f"127.0.0.1:{port}" for port in one.ranks.peer_ports.reserve(0, "127.0.0.1", ranks))
         one.ranks.launch(LaunchOrder(0, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", 1, False, peers=peers), None)
         await one.until(lambda: all(report.pid is not None for report in one.ranks.reports()) and len(one.ranks.reports()) == ranks)
         yield one
     finally:
-        one.ranks.close()
-        sweep(one.ranks.spec.key)
+        one.close()
+        sweep(one.context.spec.key)

@@ -102,7 +102,7 @@ def messages(group: Group, reason: EventReason) -> list[str]:
 
 async def train(group: Group, step: int) -> None:
     await asyncio.to_thread(Path(group.spec.storage_url, "work", "until").write_text, str(step))
-    await group.until(lambda: [agent.redundancy.safe_steps().in_memory for agent in agents_of(group)] == [step] * 2, WAIT_S)
+    await group.until(lambda: [agent.snapshots.redundancy.safe_steps().in_memory for agent in agents_of(group)] == [step] * 2, WAIT_S)
 
 
 def run(folder: Path, patch: pytest.MonkeyPatch, story: Callable[[Group], Awaitable[None]]) -> None:
@@ -118,16 +118,16 @@ def run(folder: Path, patch: pytest.MonkeyPatch, story: Callable[[Group], Awaita
 
 
 def remove_all(agents: list[Agent]) -> None:
-    for folder in (folder for agent in agents for folder in (agent.shm, agent.tmp)):
+    for folder in (folder for agent in agents for folder in (agent.context.shm, agent.context.tmp)):
         shutil.rmtree(folder, ignore_errors=True)
 
 
 def remove_one_slot(agents: list[Agent]) -> None:
-    NodeFiles(agents[1].shm).snapshot(1, 0).unlink()
+    NodeFiles(agents[1].context.shm).snapshot(1, 0).unlink()
 
 
 def remove_one_tmp(agents: list[Agent]) -> None:
-    shutil.rmtree(agents[0].tmp)
+    shutil.rmtree(agents[0].context.tmp)
 
 
 @pytest.mark.slow
@@ -139,8 +139,8 @@ def test_checkpoints_go_on_and_a_kill_loses_no_step(tmp_path: Path, monkeypatch:
         await group.until(lambda: group.coordinator.group.checkpoint_step == 5 and messages(group, CLEANED), WAIT_S)
         assert group.coordinator.group.generation == 0
         for agent in agents:
-            assert StatusPage.open(NodeFiles(agent.shm).status_page(agent.index)).step >= 6
-            for folder in (agent.shm, agent.tmp):
+            assert StatusPage.open(NodeFiles(agent.context.shm).status_page(agent.context.index)).step >= 6
+            for folder in (agent.context.shm, agent.context.tmp):
                 with closing(os.open(folder, os.O_RDONLY)) as held, pytest.raises(BlockingIOError):
                     fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)  # as systemd-tmpfiles does
         os.kill(agents[1].ranks.pids()[1], signal.SIGKILL)
@@ -155,7 +155,7 @@ def test_checkpoints_go_on_and_a_kill_loses_no_step(tmp_path: Path, monkeypatch:
 
 @pytest.mark.exhaustive
 def test_a_container_that_has_lost_its_mount_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("workers.agent.supervisor", "workers.system.processes"):
+    for module in ("workers.agent.parts", "workers.system.processes"):
         monkeypatch.setattr(f"{module}.SHM", tmp_path / "shm")
 
     async def story(group: Group) -> None:
@@ -187,13 +187,13 @@ def test_the_incident_names_rays_memory_monitor(tmp_path: Path, monkeypatch: pyt
 
 @pytest.mark.slow
 def test_a_status_does_not_grow_with_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.agent.ranks.NOTED_LAUNCHES", 2)
+    monkeypatch.setattr("workers.agent.node_context.NOTED_LAUNCHES", 2)
 
     async def story(group: Group) -> None:
         agent = agents_of(group)[1]
-        agent.ranks.notes.append((1, EventReason.SNAPSHOTS_DEGRADED, "0"))
+        agent.context.notes.add(1, EventReason.SNAPSHOTS_DEGRADED, "0")
         for generation in range(1, 5):
-            agent.ranks.notes.append((1, EventReason.VARIABLE_IGNORED, str(generation)))
+            agent.context.notes.add(1, EventReason.VARIABLE_IGNORED, str(generation))
             os.kill(agent.ranks.pids()[1], signal.SIGKILL)
             await group.until(lambda new=generation: agent.ranks.generation == new, WAIT_S)
             await train(group, 3 + generation)
@@ -222,7 +222,7 @@ def test_files_that_a_stranger_has_planted_are_neither_believed_nor_filled(tmp_p
 @as_root
 @pytest.mark.slow
 def test_a_job_leaves_a_folder_that_a_stranger_has_taken(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("workers.agent.supervisor", "workers.system.processes"):
+    for module in ("workers.agent.parts", "workers.system.processes"):
         monkeypatch.setattr(f"{module}.SHM", tmp_path / "shm")
 
     async def story(group: Group) -> None:

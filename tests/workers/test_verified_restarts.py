@@ -69,7 +69,7 @@ class Job:
         """Return once ``step`` is safe and reported."""
 
         def is_safe() -> bool:
-            nodes, found = len(self.group.spec.nodes), [a.redundancy.safe_steps() for a in self.agents if a.ranks.living]
+            nodes, found = len(self.group.spec.nodes), [a.snapshots.redundancy.safe_steps() for a in self.agents if a.ranks.living]
             return [safe.on_peers if nodes > 1 else safe.in_memory for safe in found] == [step] * nodes
 
         self.allow(step)
@@ -187,7 +187,7 @@ def test_the_newest_state_survives_a_lost_node_during_the_repeat(play: Play, env
 def test_a_replacement_gets_both_steps_and_the_other_nodes_compare(play: Play, env: dict[str, str]) -> None:
     async def story(job: Job) -> None:
         assert await job.replace(1) == 2
-        assert {header.step: header.pinned for *_, header in headers(job.agents[1].shm, [1])} == {2: False, 3: True}
+        assert {header.step: header.pinned for *_, header in headers(job.agents[1].context.shm, [1])} == {2: False, 3: True}
         await job.train(4)
         await job.train(5)
         assert job.outcomes() == [(2, 0, 1, "exact")]
@@ -221,7 +221,7 @@ def test_a_step_that_fails_when_repeated_costs_nothing(play: Play) -> None:
 @pytest.mark.parametrize(("damaged", "restored"), [(2, 3), (3, 2)])
 def test_a_damaged_snapshot_does_not_cost_the_other_one(play: Play, damaged: int, restored: int) -> None:
     async def story(job: Job) -> None:
-        flip(next(path for *_, path, header in headers(job.agents[0].shm, [0]) if header.step == damaged), 10**7)
+        flip(next(path for *_, path, header in headers(job.agents[0].context.shm, [0]) if header.step == damaged), 10**7)
         assert await job.kill() == restored
         await job.train(4)
         assert job.outcomes()[0][:3] == (restored, 3 - restored, 0)

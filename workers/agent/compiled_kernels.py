@@ -11,7 +11,8 @@ import contextlib
 import time
 
 from keepstep.reasons import EventReason
-from workers.agent.ranks import Ranks
+from workers.agent.node_context import NodeContext
+from workers.agent.ranks import RankProcesses
 from workers.checkpoint.storage import LocalFolder
 from workers.evidence.out_of_memory import is_exiting
 from workers.files import kernels
@@ -26,8 +27,10 @@ Stamps = dict[str, tuple[int, int, int]]
 
 
 class CompiledKernels:
-    def __init__(self, ranks: Ranks) -> None:
-        self._ranks, self._closed = ranks, False
+    def __init__(self, context: NodeContext, ranks: RankProcesses) -> None:
+        self._context = context
+        self._ranks = ranks
+        self._closed = False
         self._seen: Stamps = {}  # at the last scan
         self._whole: Stamps = {}  # files whose writer has certainly finished
         self._stored: tuple[int, Stamps] | None = None  # position and content of the last archive
@@ -37,7 +40,7 @@ class CompiledKernels:
         """Get the cache ready for ranks that are about to start. It only saves time, so no failure keeps them from starting."""
         if generation > self._prepared:
             self._prepared = generation
-            if generation > 0 or self._ranks.spec.attempt > 1:
+            if generation > 0 or self._context.spec.attempt > 1:
                 with contextlib.suppress(Exception):  # storage libraries raise many types, and checkpoints report an outage
                     await in_thread(self._prepare, limit_s=FETCH_S)
 
@@ -61,14 +64,14 @@ class CompiledKernels:
 
     @property
     def _position(self) -> int:
-        return self._ranks.spec.positions[self._ranks.index]
+        return self._context.spec.positions[self._context.index]
 
     def _all_run(self) -> bool:
         reports = self._ranks.reports()
         return bool(reports) and all(report.ended_at is None for report in reports)
 
     def _prepare(self) -> None:
-        tmp, url = self._ranks.tmp, self._ranks.spec.storage_url
+        tmp, url = self._context.tmp, self._context.spec.storage_url
         found, self._seen = kernels.scan(tmp), {}
         for path, info in found.items():  # PyTorch would load what a killed compiler has left, and fail at every start
             if path.endswith(kernels.NATIVE) and self._whole.get(path) != stamp(info):
@@ -84,11 +87,11 @@ class CompiledKernels:
 
     def _store(self) -> None:
         ranks, generation = self._ranks, self._ranks.generation
-        found = kernels.scan(ranks.tmp)
+        found = kernels.scan(self._context.tmp)
         before, self._seen = self._seen, {path: stamp(info) for path, info in found.items()}
         resting = {path: now for path, now in self._seen.items() if before.get(path) == now}
         if resting.items() - self._whole.items():
-            writing = inodes_being_written(group_processes(ranks.spec.job_id))
+            writing = inodes_being_written(group_processes(self._context.spec.job_id))
             if not self._all_run() or ranks.generation != generation:  # a killed writer has closed its file too
                 return
             if any(map(is_exiting, ranks.pids().values())):  # its launcher has not reported that yet
@@ -96,7 +99,9 @@ class CompiledKernels:
             self._whole |= {path: now for path, now in resting.items() if found[path].st_ino not in writing}
         wanted = {path: now for path, now in self._seen.items() if kernels.travels(path)}
         if wanted and wanted.items() <= self._whole.items() and (self._position, wanted) != self._stored:
-            kernels.store(ranks.tmp, {path: found[path] for path in wanted}, ranks.spec.storage_url, self._position, self._tick)
+            kernels.store(
+                self._context.tmp, {path: found[path] for path in wanted}, self._context.spec.storage_url, self._position, self._tick
+            )
             self._stored = self._position, wanted
 
     def _tick(self) -> None:
@@ -105,7 +110,6 @@ class CompiledKernels:
 
     def _say(self, what: str, error: Exception) -> None:
         """Record an event once. The text of an error may differ each time."""
-        ranks = self._ranks
-        if not any(text.startswith(what) for _, _, text in ranks.notes):
-            rank = next(iter(ranks.spec.processes_on(ranks.index)), 0)
-            ranks.notes.append((rank, EventReason.RECORD_INCOMPLETE, f"{what}: {type(error).__name__}: {error}"))
+        if not any(text.startswith(what) for _, _, text in self._context.notes):
+            rank = next(iter(self._context.all_ranks), 0)
+            self._context.notes.add(rank, EventReason.RECORD_INCOMPLETE, f"{what}: {type(error).__name__}: {error}")

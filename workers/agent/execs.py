@@ -20,9 +20,10 @@ from io import FileIO
 from keepstep.client.limits import EXEC_LEASE_S as LEASE_S
 from keepstep.launcher.launcher import START_SCRIPT
 from keepstep.protocol.messages import MESSAGE_BYTES, ExecExited, Interrupt, StartExec, decode_untrusted, encode
-from keepstep.rank.mask import EchoStream, Stream
+from keepstep.rank.mask import EchoStream, Mask, Stream
+from workers.agent.job_environment import JobEnvironment
+from workers.agent.launcher_client import LauncherClient
 from workers.agent.rank_environment import exec_environment
-from workers.agent.ranks import Ranks
 from workers.contract.execs import CHUNK_BYTES, WAIT_S, ExecInput, ExecOrder, ExecOutput, Terminal
 
 MAX_EXECS = 16  # of one job on one node
@@ -33,8 +34,10 @@ GONE = f"the command was ended, because the job left its node or its client was 
 class Execs:
     """Every call raises ValueError with a message for the user if it is not possible."""
 
-    def __init__(self, ranks: Ranks) -> None:
-        self._ranks = ranks
+    def __init__(self, mask: Mask, environment: JobEnvironment, launcher: LauncherClient) -> None:
+        self._mask = mask
+        self._environment = environment
+        self._launcher = launcher
         self._orders: dict[str, ExecOrder] = {}
         self._started: dict[str, _Exec] = {}
         self._leases: dict[str, asyncio.TimerHandle] = {}
@@ -46,7 +49,7 @@ class Execs:
             raise ValueError(f"the node of rank {order.rank} already runs {MAX_EXECS} commands in this job; end one of them")
         self._orders[order.token] = order
         self._renew(order.token)
-        return shlex.join(map(self._ranks.mask.text, order.command))
+        return shlex.join(map(self._mask.text, order.command))
 
     async def write(self, token: str, given: ExecInput) -> int:
         """Pass on input. Returns how many bytes the command has accepted since its start."""
@@ -67,9 +70,9 @@ class Execs:
             self.end(token)
 
     def _variables(self, rank: int) -> dict[str, str]:
-        if rank not in self._ranks.variables:
+        if rank not in self._environment.rank_variables:
             raise ValueError(f"rank {rank} has not started yet; try again when the job runs")
-        return self._ranks.variables[rank]
+        return self._environment.rank_variables[rank]
 
     def _renew(self, token: str) -> None:
         if token in self._leases:
@@ -82,7 +85,7 @@ class Execs:
         self._renew(token)
         if token not in self._started:
             try:
-                self._started[token] = _Exec(order, self._ranks, exec_environment(self._variables(order.rank)))
+                self._started[token] = _Exec(order, self._launcher, self._mask, exec_environment(self._variables(order.rank)))
             except OSError as error:
                 raise ValueError(f"the node of rank {order.rank} cannot start the command: {error}") from error
         return self._started[token]
@@ -91,7 +94,7 @@ class Execs:
 class _Exec:
     """A started command. With a terminal, it has one stream of output, otherwise two."""
 
-    def __init__(self, order: ExecOrder, ranks: Ranks, env: dict[str, str]) -> None:
+    def __init__(self, order: ExecOrder, launcher: LauncherClient, mask: Mask, env: dict[str, str]) -> None:
         self._reading, self._writing = asyncio.Lock(), asyncio.Lock()
         self._accepted, self._last, self._ended = 0, ExecOutput(-1), False
         self._exit_code: int | None = None
@@ -107,10 +110,10 @@ class _Exec:
                 theirs.callback(os.close, fd)
             for fd in (*own, self._link.fileno()):
                 os.set_blocking(fd, False)
-            self._outputs = [(file, (EchoStream if order.terminal else Stream)(ranks.mask)) for file in outputs]
+            self._outputs = [(file, (EchoStream if order.terminal else Stream)(mask)) for file in outputs]
             env |= {"TERM": order.terminal.term} if order.terminal else {}
-            socket.send_fds(self._link, [encode(StartExec(list(order.command), str(ranks.cwd), env))], streams)
-            _start_parent(ranks, link, streams[2])
+            socket.send_fds(self._link, [encode(StartExec(list(order.command), str(launcher.cwd), env))], streams)
+            _start_parent(launcher, link, streams[2])
             self._files = ours.pop_all()
 
     async def write(self, given: ExecInput) -> int:
@@ -181,12 +184,12 @@ class _Exec:
             self._files.close()
 
 
-def _start_parent(ranks: Ranks, link: socket.socket, errors: int) -> None:
+def _start_parent(launcher: LauncherClient, link: socket.socket, errors: int) -> None:
     parent = subprocess.Popen(
-        ranks.runtime.command(START_SCRIPT, "exec", str(link.fileno())),
+        launcher.runtime.command(START_SCRIPT, "exec", str(link.fileno())),
         pass_fds=[link.fileno()],
-        env=ranks.launcher_variables,
-        cwd=ranks.cwd,
+        env=launcher.variables,
+        cwd=launcher.cwd,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=errors,

@@ -11,14 +11,15 @@ import os
 import time
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles
 from keepstep.reasons import EventReason
-from workers.agent.ranks import Ranks
+from workers.agent.launcher_client import LauncherClient
+from workers.agent.node_context import NodeContext
+from workers.agent.ranks import RankProcesses
 from workers.checkpoint.storage import local_path
 from workers.policy.group import ONE_CLEANING_S
 from workers.system.held_folders import HeldFolders
 from workers.system.private_files import make_private
-from workers.system.processes import LINKS, USERS_TMP, temporary_folder
+from workers.system.processes import LINKS, USERS_TMP, make_folders, temporary_folder
 from workers.system.unix_users import own
 
 CLEANED = (
@@ -30,24 +31,40 @@ RESTARTED = "The job's container cannot see the new folder, so its ranks restart
 
 
 class FolderWatch:
-    def __init__(self, ranks: Ranks, node: str) -> None:
-        self._ranks, self._node, self._files = ranks, node, NodeFiles(ranks.shm)
-        self._tmp_root = temporary_folder(ranks.mark).parent
-        self.held = HeldFolders()
+    """Creates the node's folders, holds them against cleaners, and notices a cleaning."""
+
+    def __init__(self, context: NodeContext, launcher: LauncherClient, ranks: RankProcesses, node: str) -> None:
+        self._context = context
+        self._launcher = launcher
+        self._ranks = ranks
+        self._node = node
+        self._files = context.shm_files
+        self._tmp_root = temporary_folder(context.mark).parent
+        self._held = HeldFolders()
         self._reported_at = -math.inf
 
+    def create(self) -> None:
+        """Create the node's folders if they are gone. Raises RuntimeError in a closed agent."""
+        if self._context.is_closed:
+            raise RuntimeError("this agent is closed and starts nothing any more")
+        self.claim_roots()
+        make_folders(self._context.mark)
+        make_private(self._context.tmp)
+
     def hold(self) -> None:
-        shm, tmp = self._ranks.shm, self._ranks.tmp
-        self.held.hold(shm, shm.parent, tmp, self._tmp_root, own(USERS_TMP), own(LINKS))
+        shm, tmp = self._context.shm, self._context.tmp
+        self._held.hold(shm, shm.parent, tmp, self._tmp_root, own(USERS_TMP), own(LINKS))
+
+    def close(self) -> None:
+        self._held.release()
 
     def claim_roots(self) -> None:
         """Make sure that the job's folders in /dev/shm and /tmp are ours. Raises OSError; PermissionError if another user has one."""
-        ranks = self._ranks
-        make_private(ranks.shm.parent)
+        make_private(self._context.shm.parent)
         make_private(self._tmp_root)
-        if not ranks.storage.is_local:
-            make_private(ranks.logs.parent)
-        if any(local_path(given.url) is None for given in ranks.spec.inputs):
+        if not self._context.storage.is_local:
+            make_private(self._context.home.parent)
+        if any(local_path(given.url) is None for given in self._context.spec.inputs):
             make_private(own(LINKS))
 
     async def guard_roots(self) -> None:
@@ -56,20 +73,20 @@ class FolderWatch:
             try:
                 self.claim_roots()
             except PermissionError:
-                await self._ranks.kill_launcher()
+                await self._launcher.kill()
 
     def find_cleaned(self, *expected: Path) -> Path | None:
         """Return a folder that is gone, or that lacks files. ``expected``: files in shared memory, besides the ranks' own."""
-        ranks, removed = self._ranks, self.held.list_removed()
+        ranks, removed = self._ranks, self._held.list_removed()
         lacks_files = not all(map(os.path.lexists, (*expected, *ranks.list_status_pages())))
-        if ranks.shm in removed or lacks_files or os.path.lexists(self._files.slots_replaced()):
-            return ranks.shm
-        return ranks.tmp if ranks.tmp in removed else None
+        if self._context.shm in removed or lacks_files or os.path.lexists(self._files.slots_replaced()):
+            return self._context.shm
+        return self._context.tmp if self._context.tmp in removed else None
 
     async def finish_repair(self, folder: Path) -> None:
         """Reconnect the ranks to the new folders, and report it."""
         ranks = self._ranks
-        has_lost_mount = ranks.spec.in_container and ranks.shm.parent in self.held.list_removed()
+        has_lost_mount = self._context.spec.in_container and self._context.shm.parent in self._held.list_removed()
         must_restart = has_lost_mount and (not ranks.living or any(report.reports_steps for report in ranks.reports()))
         self.hold()
         ranks.link_status_pages()
@@ -77,7 +94,7 @@ class FolderWatch:
             self._files.slots_replaced().unlink()
         if time.monotonic() - self._reported_at > ONE_CLEANING_S:
             text = CLEANED.format(folder=folder.parent, node=self._node, effect=RESTARTED if must_restart else REPAIRED)
-            ranks.notes.append((0, EventReason.FOLDERS_CLEANED, text))
+            self._context.notes.add(0, EventReason.FOLDERS_CLEANED, text)
         self._reported_at = time.monotonic()
         if must_restart:
-            await ranks.kill_launcher()
+            await self._launcher.kill()

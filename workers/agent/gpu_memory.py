@@ -18,7 +18,9 @@ from typing import Any
 from keepstep.accelerators.vendors import Vendor, identify_gpus, node_vendor
 from keepstep.launcher.process_tree import os_state
 from keepstep.reasons import EventReason
-from workers.agent.ranks import Ranks
+from workers.agent.launcher_client import LauncherClient
+from workers.agent.node_context import NodeContext
+from workers.agent.ranks import RankProcesses
 from workers.contract.messages import RankReport
 from workers.health.isolation import Probe
 from workers.system.background import in_thread
@@ -74,8 +76,11 @@ def leftovers(now: Mapping[str, Unowned], before: Mapping[str, int]) -> str:
 
 
 class GpuMemory:
-    def __init__(self, ranks: Ranks) -> None:
-        self._ranks, self._vendor = ranks, node_vendor() if ranks.spec.resources.gpus_per_node else None
+    def __init__(self, context: NodeContext, launcher: LauncherClient, ranks: RankProcesses) -> None:
+        self._context = context
+        self._launcher = launcher
+        self._ranks = ranks
+        self._vendor = node_vendor() if context.spec.resources.gpus_per_node else None
         self._probe, self._closed = Probe(ANSWER_S), threading.Event()
         self._before: dict[str, int] = {}  # unowned bytes by GPU
         self._tolerated: dict[str, int] = {}  # the same when the last ranks started, if they had to start beside leftovers
@@ -111,14 +116,14 @@ class GpuMemory:
         if held and tried:
             raise GpuOccupied(f"{held} of ended ranks, and new ranks finished no step beside that. {remedy}")
         if held:
-            spec, index = self._ranks.spec, self._ranks.index
+            spec, index = self._context.spec, self._context.index
             node = next(place.label for place in spec.nodes if place.index == index)
             text = f"on node {node}, {held} after a wait of {RELEASE_S:g} s. The ranks restart, but may run out of memory. {remedy}"
-            self._ranks.notes.append((spec.processes_on(index)[0], EventReason.LONG_PAUSE, text))
+            self._context.notes.add(spec.processes_on(index)[0], EventReason.LONG_PAUSE, text)
         self._tolerated = {index: gpu.size for index, gpu in now.items() if held}
         self._before |= {index: min(gpu.size, self._before.get(index, gpu.size)) for index, gpu in now.items()}
 
     def _read(self, vendor: Vendor) -> dict[str, Unowned]:
         """Return the job's GPUs; none if the driver does not answer. The node's monitor reports that."""
         reading = self._probe.read(ANSWER_S, f"{vendor.probe}.read_memory")
-        return {index: _unowned(gpu) for index, gpu in gpus_of_job(reading, vendor, self._ranks.launcher_variables).items()}
+        return {index: _unowned(gpu) for index, gpu in gpus_of_job(reading, vendor, self._launcher.variables).items()}

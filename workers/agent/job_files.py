@@ -16,7 +16,9 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.reasons import EventReason
-from workers.agent.ranks import Ranks
+from workers.agent.job_environment import JobEnvironment
+from workers.agent.node_context import NodeContext
+from workers.agent.ranks import RankProcesses
 from workers.agent.restart_files import RestartFiles
 from workers.checkpoint.owner import NotMounted
 from workers.checkpoint.storage import StorageFull
@@ -42,16 +44,24 @@ STORE_PAUSES_S = (1.0, 4.0, 15.0, 60.0)  # between attempts to store files. If o
 
 
 class JobFiles:
-    """``changed`` is called after each change that the coordinator must learn at once."""
+    """Prepares the job's files for each generation, and copies them to storage."""
 
-    def __init__(self, ranks: Ranks, changed: Callable[[], None], find_parent_url: Callable[[], str | None]) -> None:
+    def __init__(
+        self, context: NodeContext, environment: JobEnvironment, ranks: RankProcesses, find_parent_url: Callable[[], str | None]
+    ) -> None:
         self._find_parent_url = find_parent_url
         self._restart: RestartFiles | None = None  # of the newest generation that this node has prepared
-        self._ranks, self._changed, self._loop = ranks, changed, asyncio.get_running_loop()
-        self._logs, self._home = ranks.remote_logs, ranks.logs
-        self._mirror = Mirror(ranks.logs, ranks.spec.storage_url, self._say) if self._logs else None
+        self._context = context
+        self._environment = environment
+        self._ranks = ranks
+        self._loop = asyncio.get_running_loop()
+        self._logs, self._home = ranks.remote_logs, context.home
+        self._mirror = Mirror(context.home, context.spec.storage_url, self._say) if self._logs else None
         self._tasks: dict[tuple[str, int], asyncio.Task[Any]] = {}  # by kind and generation
-        self._attempt, self._progress_at = ranks.spec.attempt, 0.0
+        self._attempt, self._progress_at = context.spec.attempt, 0.0
+
+    def start(self) -> None:
+        """Begin to copy logs and files regularly, if the storage is an object store."""
         if self._logs is not None:
             self._once("logs", 0, partial(self._repeat, LOGS_S, "logs", self._logs.upload))
             self._once("files", 0, partial(self._repeat, FILES_S, "files", self._push_closed_files))
@@ -86,7 +96,7 @@ class JobFiles:
 
     async def prepare(self, order: PrepareFiles, wait_s: float) -> tuple[str, ...] | None:
         """Get the script's files ready, once for each generation. Return the arguments of ``restart.resume``; None: call again."""
-        has_work = self._ranks.spec.restart.resume or (self._is_first and order.generation > 0)
+        has_work = self._context.spec.restart.resume or (self._is_first and order.generation > 0)
         if self._mirror is None and not has_work:
             return ()
         task = self._once("prepare", order.generation, partial(self._prepare, order))
@@ -100,13 +110,13 @@ class JobFiles:
 
     @property
     def _is_first(self) -> bool:
-        return self._ranks.index == self._ranks.spec.lineup[0]
+        return self._context.index == self._context.spec.lineup[0]
 
     async def _prepare(self, order: PrepareFiles) -> tuple[str, ...] | None:
         self._cancel(lambda kind, of: kind == "retry")  # the next generation copies what is left
         if self._mirror is not None and not await self._pull(self._mirror, order.generation):
             return None
-        restart = RestartFiles(self._ranks, order, self._say)
+        restart = RestartFiles(self._context, self._environment, self._ranks, order, self._say)
         if self._is_first and not await self._choose_checkpoint(restart):
             return None
         self._restart = restart
@@ -131,7 +141,7 @@ class JobFiles:
 
     async def _choose_checkpoint(self, restart: RestartFiles) -> bool:
         """Return whether the ranks may start. An error must not make them start over."""
-        spec = self._ranks.spec
+        spec = self._context.spec
         if spec.restart.resume is None:
             return True
         if not restart.order.uses_own_checkpoint:
@@ -176,7 +186,7 @@ class JobFiles:
 
         def work(tick: Tick) -> None:
             unfinished = mirror.push((self._attempt, generation), tick)
-            for path in (path for output in list_outputs(self._ranks.spec, self._home).values() for path, _ in output.files.values()):
+            for path in (path for output in list_outputs(self._context.spec, self._home).values() for path, _ in output.files.values()):
                 if path in unfinished:
                     raise Changed(f"{path} changed while it was copied")
 
@@ -184,7 +194,7 @@ class JobFiles:
 
     async def store(self, generation: int) -> OutputsResult:
         """Store the job's outputs, after every node has done ``share``."""
-        spec = self._ranks.spec
+        spec = self._context.spec
 
         def work(tick: Tick) -> None:
             if self._mirror is not None:
@@ -214,10 +224,10 @@ class JobFiles:
             try:
                 await self._retried(work)
             except BadOutput as error:
-                return OutputsResult(generation, self._ranks.mask.text(str(error)), FailureClass.USER)
+                return OutputsResult(generation, self._context.mask.text(str(error)), FailureClass.USER)
             except Exception as error:  # storage libraries raise many types
                 blame = FailureClass.DISK_FULL if isinstance(error, StorageFull) else FailureClass.INFRASTRUCTURE
-                return OutputsResult(generation, self._ranks.mask.text(_described(error)), blame)
+                return OutputsResult(generation, self._context.mask.text(_described(error)), blame)
             return OutputsResult(generation)
 
         task = self._once(kind, generation, attempts)
@@ -226,7 +236,7 @@ class JobFiles:
 
     async def _retried(self, work: Callable[[Tick], object], *, outlasts_outage: bool = True) -> None:
         """Try ``work`` again after each of STORE_PAUSES_S, then raise its error. ``outlasts_outage``: tries in an outage don't count."""
-        pauses, probe = list(STORE_PAUSES_S), self._ranks.storage.writing
+        pauses, probe = list(STORE_PAUSES_S), self._context.storage.writing
         while True:
             try:
                 return await self._watched(work, PATIENT_STALL_S)
@@ -242,7 +252,7 @@ class JobFiles:
         """A node that ran the last generation has its own files, so it may restart without storage. Any other one must wait."""
         has_run = bool(self._ranks.reports()) and self._ranks.generation == generation - 1
         try:
-            if self._ranks.spec.inherits and generation == self._ranks.spec.first_generation and mirror.is_new:
+            if self._context.spec.inherits and generation == self._context.spec.first_generation and mirror.is_new:
                 self._say(FILES_LOST, EventReason.WORK_SKIPPED)
             await self._watched(partial(mirror.begin, (self._attempt, generation)), STALL_S if has_run else PATIENT_STALL_S)
         except Exception as error:
@@ -279,9 +289,9 @@ class JobFiles:
     def _list_busy(self, generation: int) -> dict[int, Path] | None:
         """Return the inodes that are being written. A killed rank closes its files too, so return None unless all ranks are still there."""
         ranks = self._ranks
-        inodes = inodes_being_written(group_processes(ranks.spec.job_id))
+        inodes = inodes_being_written(group_processes(self._context.spec.job_id))
         needed = {r.pid for r in ranks.reports() if r.exit_code != 0 and not r.serves}
-        return inodes if ranks.generation == generation and needed <= set(group_processes(ranks.spec.job_id)) else None
+        return inodes if ranks.generation == generation and needed <= set(group_processes(self._context.spec.job_id)) else None
 
     async def _repeat(self, pause_s: float, what: str, work: Callable[[Tick], object]) -> None:
         while True:
@@ -307,14 +317,14 @@ class JobFiles:
 
         def work_if_mounted() -> None:
             if self._mirror is None:
-                self._ranks.storage.require_mounted()
+                self._context.storage.require_mounted()
             work(tick)
 
         call = asyncio.wrap_future(start_thread(work_if_mounted))
         try:
             while not (await asyncio.wait([call], timeout=1.0))[0]:
                 if stall_s is not None and time.monotonic() - max(started, self._progress_at) > stall_s:
-                    raise TimeoutError(f"{self._ranks.spec.storage_url} moved no data for {stall_s:g} s")
+                    raise TimeoutError(f"{self._context.spec.storage_url} moved no data for {stall_s:g} s")
             call.result()
         finally:
             abandoned = True
@@ -323,7 +333,7 @@ class JobFiles:
     def _once(self, kind: str, generation: int, work: Callable[[], Coroutine[Any, Any, Any]]) -> asyncio.Task[Any]:
         if (kind, generation) not in self._tasks:
             task = self._tasks[kind, generation] = asyncio.create_task(work())
-            task.add_done_callback(lambda _: self._changed())
+            task.add_done_callback(lambda _: self._context.notify_change())
         return self._tasks[kind, generation]
 
     def _cancel(self, matches: Callable[[str, int], bool]) -> None:
@@ -333,10 +343,9 @@ class JobFiles:
     def _say(self, text: str, reason: EventReason = EventReason.RECORD_INCOMPLETE) -> None:
         """Record an event once. Works from any thread."""
         text = text.encode(errors="backslashreplace").decode()  # the job chooses the names of its files
-        note = (next(iter(self._ranks.spec.processes_on(self._ranks.index)), 0), reason, text)
-        if note not in self._ranks.notes:
-            self._ranks.notes.append(note)
-            self._loop.call_soon_threadsafe(self._changed)
+        rank = next(iter(self._context.all_ranks), 0)
+        if self._context.notes.add_once(rank, reason, text):
+            self._loop.call_soon_threadsafe(self._context.notify_change)
 
 
 def _outlined(error: Exception) -> str:

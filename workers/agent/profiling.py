@@ -11,10 +11,11 @@ from collections.abc import Iterator
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from keepstep.protocol.node_files import NodeFiles, read_rank_json
+from keepstep.protocol.node_files import read_rank_json
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.tracing import RESULT
-from workers.agent.ranks import Ranks
+from workers.agent.node_context import NodeContext
+from workers.agent.ranks import RankProcesses
 from workers.checkpoint.storage import LocalFolder, open_folder
 from workers.contract.profiles import FOLDER, INTERRUPTED, SUFFIXES, Profile, ProfileState
 from workers.system.background import in_thread
@@ -27,7 +28,8 @@ PROBLEM_CHARACTERS = 1000
 
 
 class Profiling:
-    def __init__(self, ranks: Ranks) -> None:
+    def __init__(self, context: NodeContext, ranks: RankProcesses) -> None:
+        self._context = context
         self._ranks = ranks
         self._busy: set[int] = set()
 
@@ -42,11 +44,11 @@ class Profiling:
             await in_thread(self._record, profile, limit_s=ACCEPT_S)
         except Exception as error:  # storage libraries raise many types
             self._busy.discard(profile.rank)
-            raise ValueError(self._ranks.mask.text(_not_stored(error))) from None
+            raise ValueError(self._context.mask.text(_not_stored(error))) from None
 
     async def take(self, profile: Profile) -> None:
         """Get the trace, store it, and remove it from this node."""
-        folder, link = self._ranks.tmp / f"trace-{profile.id}", NodeFiles(self._ranks.shm).trace(profile.rank)
+        folder, link = self._context.tmp / f"trace-{profile.id}", self._context.shm_files.trace(profile.rank)
         try:
             folder.mkdir()
             link.unlink(missing_ok=True)
@@ -90,13 +92,13 @@ class Profiling:
         return replace(profile, state=ProfileState.READY, steps=steps, file=profile.id + suffix, bytes=size)
 
     def _failed(self, profile: Profile, problem: str) -> Profile:
-        return replace(profile, state=ProfileState.FAILED, problem=self._ranks.mask.text(problem)[:PROBLEM_CHARACTERS])
+        return replace(profile, state=ProfileState.FAILED, problem=self._context.mask.text(problem)[:PROBLEM_CHARACTERS])
 
     def _record(self, profile: Profile) -> None:
         self._write(f"{profile.id}.json", iter([json.dumps(asdict(profile), ensure_ascii=False).encode(errors="replace")]))
 
     def _write(self, name: str, chunks: Iterator[bytes]) -> int:
-        return open_folder(self._ranks.spec.storage_url).child(FOLDER).write(name, chunks)[0]
+        return open_folder(self._context.spec.storage_url).child(FOLDER).write(name, chunks)[0]
 
 
 def _not_stored(error: Exception) -> str:

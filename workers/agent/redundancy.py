@@ -14,7 +14,8 @@ from keepstep.protocol.round_files import RoundFiles
 from keepstep.reasons import EventReason
 from keepstep.snapshot.neighbor import InboxAddress
 from keepstep.snapshot.slots import headers
-from workers.agent.ranks import Ranks
+from workers.agent.node_context import NodeContext
+from workers.agent.ranks import RankProcesses
 from workers.contract.agent_messages import CopyStatus, LaunchOrder
 from workers.contract.messages import RankReport, SafeSteps
 from workers.state.copy_sender import CopySender
@@ -29,8 +30,11 @@ RECEIVING_S = 1.0  # with short steps, the inbox lags behind the slots even whil
 class Redundancy:
     """Other threads may call ``changed``."""
 
-    def __init__(self, ranks: Ranks, inbox: Inbox, changed: Callable[[], object]) -> None:
-        self._ranks, self._inbox, self._changed = ranks, inbox, changed
+    def __init__(self, context: NodeContext, ranks: RankProcesses, inbox: Inbox, changed: Callable[[], object]) -> None:
+        self._context = context
+        self._ranks = ranks
+        self._inbox = inbox
+        self._changed = changed
         self.rounds: Rounds | None = None
         self._has_parity = False
         self._restored: int | None = None  # until a newer step is safe
@@ -46,11 +50,13 @@ class Redundancy:
         self.end()
         ranks, self._has_parity = self._ranks, bool(order.parity_group)
         self._restored = restored or None
-        RoundFiles(ranks.shm).clear()
+        RoundFiles(self._context.shm).clear()
         stripes = len(order.parity_group)
-        seat = self._seat = Seat(order.generation, restored, ranks.numbers, ranks.spec.world_size, order.parent, order.children, stripes)
-        if ranks.spec.processes > 1:
-            self.rounds = Rounds(ranks.shm, seat, parity if self._has_parity else None, ranks.finished_step, self._warn)
+        seat = self._seat = Seat(
+            order.generation, restored, self._context.training_ranks, self._context.spec.world_size, order.parent, order.children, stripes
+        )
+        if self._context.spec.processes > 1:
+            self.rounds = Rounds(self._context.shm, seat, parity if self._has_parity else None, ranks.finished_step, self._warn)
         self._copied_step = self._copied_step if self._copied_step <= restored else 0
         self._start_sender()
 
@@ -74,9 +80,9 @@ class Redundancy:
 
     def _start_sender(self) -> None:
         ranks, seat = self._ranks, self._seat
-        if seat and self._holder and len(ranks.spec.nodes) == 1:
+        if seat and self._holder and len(self._context.spec.nodes) == 1:
             overtaken = partial(asyncio.get_running_loop().call_soon_threadsafe, self._start_own_rounds, seat)
-            self._sender = CopySender(ranks.shm, seat, self._holder, lambda: self.rounds, ranks.finished_step, overtaken)
+            self._sender = CopySender(self._context.shm, seat, self._holder, lambda: self.rounds, ranks.finished_step, overtaken)
 
     def _end_sender(self) -> None:
         if self._sender is not None:
@@ -91,7 +97,7 @@ class Redundancy:
         if self.rounds is None and seat is self._seat:
             with contextlib.suppress(OSError):
                 seat = replace(seat, restored=self.safe_steps().in_memory or 0)
-                self.rounds = Rounds(self._ranks.shm, seat, None, self._ranks.finished_step, self._warn)
+                self.rounds = Rounds(self._context.shm, seat, None, self._ranks.finished_step, self._warn)
                 self.rounds.begin(Begin(seat.generation))
 
     def has_outgrown_restore(self) -> bool:
@@ -99,13 +105,13 @@ class Redundancy:
         if self._restored is None or not self._ranks.all_training:
             return False
         call = self.rounds.call if self.rounds else None
-        safe = self.safe_steps().in_memory if len(self._ranks.spec.nodes) == 1 else call and call.protected
+        safe = self.safe_steps().in_memory if len(self._context.spec.nodes) == 1 else call and call.protected
         if (safe or 0) > self._restored:
             self._restored = None
         return self._restored is None
 
     def _warn(self, text: str) -> None:
-        self._ranks.notes.append((0, EventReason.SNAPSHOTS_DEGRADED, text))
+        self._context.notes.add(0, EventReason.SNAPSHOTS_DEGRADED, text)
         self._changed()
 
     def reports(self) -> tuple[RankReport, ...]:
@@ -119,7 +125,7 @@ class Redundancy:
         """Return what this node knows about the steps that a restart would find."""
         ranks, call = self._ranks, self.rounds.call if self.rounds else None
         finished = ranks.finished_step()
-        held = [{h.step: h.end for *_, h in headers(ranks.shm, [rank]) if h.complete} for rank in ranks.numbers]
+        held = [{h.step: h.end for *_, h in headers(self._context.shm, [rank]) if h.complete} for rank in self._context.training_ranks]
         self._snapshot_bytes = sum(max(sizes.values(), default=0) for sizes in held)
         newest = min((max(steps, default=0) for steps in held), default=None)
         if call is None:
@@ -132,9 +138,9 @@ class Redundancy:
 
     def _received(self, oldest: int) -> int | None:
         """Return the newest step that the previous node's ranks have all sent here; 0 if it is older than this node's ``oldest``."""
-        spec = self._ranks.spec
+        spec = self._context.spec
         if len(spec.nodes) < 2:
             return self._find_copied_step()
-        senders = spec.ranks_on(spec.neighbor(self._ranks.index, -1))
+        senders = spec.ranks_on(spec.neighbor(self._context.index, -1))
         arrivals = [self._inbox.newest(rank, self._ranks.generation) for rank in senders]
         return min((step if step >= oldest or time.monotonic() - at < RECEIVING_S else 0 for step, at in arrivals), default=None)

@@ -17,7 +17,9 @@ from itertools import takewhile
 from pathlib import Path, PurePosixPath
 
 from keepstep.reasons import EventReason
-from workers.agent.ranks import Ranks
+from workers.agent.job_environment import JobEnvironment
+from workers.agent.node_context import NodeContext
+from workers.agent.ranks import RankProcesses
 from workers.checkpoint.storage import local_path
 from workers.contract.group_spec import SAVED_PREFIX, ResumePolicy
 from workers.contract.orders import PrepareFiles
@@ -39,11 +41,15 @@ PARENT_CHECKPOINTS = 3  # a retry downloads this many, because the newest may be
 class RestartFiles:
     """All methods block, and raise the errors of disk and storage."""
 
-    def __init__(self, ranks: Ranks, order: PrepareFiles, say: Say) -> None:
-        self._ranks, self._spec, self._say = ranks, ranks.spec, say
+    def __init__(self, context: NodeContext, environment: JobEnvironment, ranks: RankProcesses, order: PrepareFiles, say: Say) -> None:
+        self._context = context
+        self._environment = environment
+        self._ranks = ranks
+        self._say = say
+        self._spec = context.spec
         self.order = order
-        self._files = ScriptFiles(ranks.logs, reaches_outside=not ranks.spec.in_container)
-        self.guard = OverwriteGuard(self._files, order.generation, ranks.spec.restart.keep_gb, say, self._is_rotation)
+        self._files = ScriptFiles(context.home, reaches_outside=not context.spec.in_container)
+        self.guard = OverwriteGuard(self._files, order.generation, context.spec.restart.keep_gb, say, self._is_rotation)
         self.watch: CheckpointWatch | None = None
         self.arguments: tuple[str, ...] = ()
         self._watching = threading.Lock()
@@ -108,7 +114,7 @@ class RestartFiles:
         if home := local_path(url):
             yield home
             return
-        with tempfile.TemporaryDirectory(dir=self._ranks.tmp) as folder:
+        with tempfile.TemporaryDirectory(dir=self._context.tmp) as folder:
             mirror = Mirror(Path(folder), url, lambda text: self._say(text, EventReason.RECORD_INCOMPLETE))
             mirror.pull(tick, [BACKUP, *_find_stored_matches(url, when)])
             yield Path(folder)
@@ -123,12 +129,12 @@ class RestartFiles:
                 tick()
                 time.sleep(0.05)
 
-        places = find_named_places(self._files, (*self._spec.command, *self._ranks.job_variables.values()))
+        places = find_named_places(self._files, (*self._spec.command, *self._environment.job_variables.values()))
         if self.watch:
             places.update(one.name for one in self.watch.checkpoints.list_all(tick) if is_below(one.name, OUTSIDE))
         self.has_places = bool(places)
         self.guard.hold(places, tick, yield_to_recovery if self.order.has_state else lambda: None)
-        if self._ranks.index == self._spec.lineup[0]:
+        if self._context.index == self._spec.lineup[0]:
             self._say(self.guard.describe_reach(), EventReason.RESTORING)
 
     def _is_rotation(self, name: str) -> bool:
@@ -160,7 +166,7 @@ class RestartFiles:
         parts = Path(self._spec.restart.resume.when.replace(SAVED_PREFIX, "../saved/")).parts
         top = self._files.resolve(Path(self._files.home, "work", *takewhile(lambda part: not glob.has_magic(part), parts))) or OUTSIDE
         names = [name for name in map(self._files.resolve, busy.values()) if name and is_below(name, top)]
-        self._open_files.publish(self._ranks.index, names)
+        self._open_files.publish(self._context.index, names)
 
     @property
     def has_suspect(self) -> bool:

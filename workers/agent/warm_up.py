@@ -17,9 +17,11 @@ from keepstep.launcher.warm_rules import ROOMY_MEMORY_PERCENT
 from keepstep.rank.mask import Mask
 from keepstep.snapshot.room import cgroup_percent
 from workers.agent.isolation import isolate
+from workers.agent.job_environment import JobEnvironment
+from workers.agent.launcher_client import LauncherClient
 from workers.agent.network_interface import interface_of
+from workers.agent.node_context import NodeContext
 from workers.agent.rank_environment import node_environment
-from workers.agent.ranks import Ranks
 from workers.agent.ray_settings import copy_parent_settings
 from workers.agent.warm_launchers import warm_launcher_for
 from workers.checkpoint.storage import local_path, open_folder, read_small
@@ -69,18 +71,23 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     home = tmp / "job"
     _copy_job(spec, home)
     spec, changed = replace(spec, storage_url=str(home)), asyncio.Event()
-    ranks = Ranks(spec, mark, 0, own(SHM) / mark, tmp, home, changed.set, interface_of(get_node_ip_address()), secrets)
+    context = NodeContext(spec, 0, mark, own(SHM) / mark, tmp, home, changed.set)
+    environment = JobEnvironment(context, interface_of(get_node_ip_address()))
+    environment.use_secrets(secrets)
     env = node_environment(os.environ) | {MARK: mark, "TMPDIR": str(tmp)}
-    ranks.runtime = prepare_node(Preparation(spec, spec.nodes[0].label, tmp, env, ranks.secrets.values, lambda: None), is_first=False)
-    ranks.warm = warm_launcher_for(spec, ranks.runtime, isolation.cgroups)
-    if ranks.warm is None:
+    preparation = Preparation(spec, spec.nodes[0].label, tmp, env, environment.secrets.values, lambda: None)
+    runtime = prepare_node(preparation, is_first=False)
+    warm = warm_launcher_for(spec, runtime, isolation.cgroups)
+    if warm is None:
         return
-    ranks.start_launcher(home / "work")
-    while ranks.launcher_lives and not (ranks.ready or ranks.problem):
+    launcher = LauncherClient(context, environment)
+    launcher.use_runtime(runtime, warm)
+    launcher.start(home / "work")
+    while launcher.is_alive and not (launcher.ready or launcher.problem):
         await changed.wait()
         changed.clear()
-    if not ranks.ready:
-        raise CannotPrepare(ranks.problem or "its launcher exited")
+    if not launcher.ready:
+        raise CannotPrepare(launcher.problem or "its launcher exited")
 
 
 def _show_first_gpus(count: int) -> None:

@@ -62,6 +62,9 @@ class Preparation:
         self._entries: list[Entry] = []
         self._closed, self._lock = False, threading.Lock()
 
+    def use_working_dir(self, work: Path) -> None:
+        self.work = work
+
     @cached_property
     def cache(self) -> NodeCache:
         return NodeCache.of_this_node()

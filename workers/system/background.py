@@ -9,8 +9,9 @@ Only ``api.server.threads`` has pools of its own: a request that could not begin
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from concurrent import futures
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -104,3 +105,26 @@ class Calls:
 
     def _hanging(self) -> list[futures.Future[Any]]:
         return [call for call in self._given_up if not call.done()]
+
+
+class BackgroundTasks:
+    """Holds tasks that no one awaits, because the event loop keeps only weak references."""
+
+    def __init__(self) -> None:
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def __iter__(self) -> Iterator[asyncio.Task[None]]:
+        return iter(self._tasks)
+
+    def start(self, work: Coroutine[Any, Any, None]) -> None:
+        self._tasks = [task for task in self._tasks if not task.done()]
+        self._tasks.append(asyncio.create_task(work))
+
+    def start_quietly(self, work: Awaitable[object]) -> None:
+        """Start ``work``, and ignore its errors."""
+
+        async def ignore_errors() -> None:
+            with contextlib.suppress(Exception):
+                await work
+
+        self.start(ignore_errors())

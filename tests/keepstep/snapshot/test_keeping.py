@@ -211,7 +211,7 @@ def test_real_agents_resume_a_checkpoint_of_three_ranks_with_two(shm: Path, tmp_
 
     async def run() -> list[int | None]:
         async with led(led_spec(tmp_path / "job", nodes=2), RESUMES) as job:
-            await job.until(lambda: all(agent.ranks.ready for agent in job.agents), within=120, look=False)
+            await job.until(lambda: all(agent.parts.launcher.ready for agent in job.agents), within=120, look=False)
             await job.call(StageCheckpoint(url))
             await job.launch(RestoreOrder(Source.STORAGE, 5, url, world_size=3))
             await job.until(lambda: all(r.ended_at for agent in job.agents for r in agent.ranks.reports()), within=120, look=False)

@@ -22,7 +22,7 @@ def test_a_late_order_recreates_nothing(tmp_path: Path) -> None:
         with pytest.raises(RuntimeError, match="starts nothing any more"):
             await agent.apply(1, StageCheckpoint(str(tmp_path / "c")))
         await agent.apply(1, FetchParts(3, (Fetch(0, (), ()),)))
-        assert not agent.shm.exists()
+        assert not agent.context.shm.exists()
         assert await agent.apply(1, Close()) == []  # may be asked for again
 
     asyncio.run(run())
@@ -33,8 +33,8 @@ def test_an_agent_without_a_leader_cleans_up_and_exits(tmp_path: Path, monkeypat
         (agent,) = Led(led_spec(tmp_path), NO_SECRETS).agents
         with pytest.raises(RuntimeError, match="would end pytest"):
             await asyncio.gather(*agent._tasks)
-        assert not agent.shm.exists()
+        assert not agent.context.shm.exists()
 
     monkeypatch.setattr(leader, "LEADERLESS_S", 0.0)
     asyncio.run(run())
-    assert early_exits.pop() == "Supervisor._exit_without_leader"
+    assert early_exits.pop() == "AgentSupervisor._exit_without_leader"

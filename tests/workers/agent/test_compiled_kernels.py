@@ -50,7 +50,7 @@ def test_whole_files_reach_a_new_node_and_those_of_a_killed_compiler_go(tmp_path
     async def run() -> None:
         first = led_spec(tmp_path)
         async with led(first, FILLS) as group:
-            cache = group.agents[0].tmp / TOP
+            cache = group.agents[0].context.tmp / TOP
             await group.launch()
             await group.until((tmp_path / "kernels/0.zip").exists, look=False)
             (tmp_path / "work/go").touch()
@@ -60,7 +60,7 @@ def test_whole_files_reach_a_new_node_and_those_of_a_killed_compiler_go(tmp_path
             assert [file.name for file in cache.iterdir()] == ["whole.so"]
         async with led(replace(first, attempt=2), FILLS) as group:
             await group.launch()
-            assert {file.name: file.read_text() for file in (group.agents[0].tmp / TOP).iterdir()} == {"whole.so": "code"}
+            assert {file.name: file.read_text() for file in (group.agents[0].context.tmp / TOP).iterdir()} == {"whole.so": "code"}
 
     asyncio.run(run())
 
@@ -75,7 +75,7 @@ def test_a_damaged_archive_is_reported_and_not_used(tmp_path: Path) -> None:
         async with led(led_spec(tmp_path, attempt=2), FILLS) as group:
             (agent,) = group.agents
             await group.launch()
-            assert (agent.status().generation, kernels.scan(agent.tmp)) == (0, {})
+            assert (agent.status().generation, kernels.scan(agent.context.tmp)) == (0, {})
             assert "compiles them again: BadZipFile" in agent.status().notes[0][2]
 
     asyncio.run(run())
@@ -118,10 +118,10 @@ def test_a_node_that_never_compiled_hits_the_cache(tmp_path: Path) -> None:
         log = tmp_path / f"logs/a{number}/g0/rank-0.log"
         async with led(replace(first, attempt=number), COMPILES) as group:
             (agent,) = group.agents
-            await group.until(lambda: agent.ranks.ready, within=400, look=False)
+            await group.until(lambda: agent.parts.launcher.ready, within=400, look=False)
             await group.launch()
             await group.until(lambda: log.exists() and log.read_text().endswith("]\n"), within=400, look=False)
-            await group.until(lambda: set(filter(kernels.travels, kernels.scan(agent.tmp))) <= set(stored()), look=False)
+            await group.until(lambda: set(filter(kernels.travels, kernels.scan(agent.context.tmp))) <= set(stored()), look=False)
             return json.loads(log.read_text().splitlines()[-1])
 
     first = led_spec(tmp_path, framework="pytorch", strategy="ddp")

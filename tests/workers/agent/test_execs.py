@@ -34,7 +34,7 @@ DAEMON = "env -i setsid sleep 600 & echo $! $$ $PPID.; "
 class Command:
     def __init__(self, agent: Agent, *command: str, terminal: Terminal | None = None) -> None:
         self.agent, self.token = agent, uuid.uuid4().hex
-        self.recorded = agent.execs.open(ExecOrder(self.token, 1, command, terminal))
+        self.recorded = agent.parts.execs.open(ExecOrder(self.token, 1, command, terminal))
         self.stdout = self.stderr = b""
         self._number = self._sent = 0
 
@@ -76,7 +76,7 @@ async def ended(group: Led, pids: list[int]) -> None:
 
 def test_a_command_gets_the_rank_s_environment_but_not_its_state(tmp_path: Path) -> None:
     async def check(group: Led, agent: Agent) -> None:
-        agent.ranks.runtime = replace(agent.ranks.runtime, prefix=(str(shutil.which("env")), "PREFIX=used"))
+        agent.parts.launcher.runtime = replace(agent.parts.launcher.runtime, prefix=(str(shutil.which("env")), "PREFIX=used"))
         shown = Command(agent, "sh", "-c", f"echo $RANK $LR $PREFIX $PWD $KEY ${{MASTER_PORT-none}}; echo {SECRET} >&2; exit 7")
         assert (await shown.read(), shown.stderr) == (7, b"***\n")
         assert shown.stdout.decode().split() == ["1", "0.10", "used", str(tmp_path / "work"), "***", "none"]

@@ -48,7 +48,7 @@ def test_nor_can_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
             await one.launch()
             await one.until(lambda: seen.exists() and seen.read_text(), look=False)
             assert seen.read_text() == "5\n"
-            assert one.agents[0].preparation.secrets == {CUDA: "5"}  # for builds
+            assert one.agents[0].parts.preparation.secrets == {CUDA: "5"}  # for builds
 
     asyncio.run(run())
 

@@ -15,7 +15,7 @@ import pytest
 from keepstep.accelerators import vendors
 from keepstep.accelerators.vendors import AMD, NVIDIA, Vendor
 from tests.workers.local_agents import Led, led, led_spec
-from workers.agent import actor, gpu_memory
+from workers.agent import generations, gpu_memory
 from workers.agent.gpu_memory import gpus_of_job
 from workers.contract.messages import FailureClass
 
@@ -129,7 +129,7 @@ def test_a_script_without_steps_fits_if_it_runs_for_long(gpu: Path, monkeypatch:
 
 def test_a_driver_that_hangs_does_not_keep_ranks_from_starting(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_memory, "ANSWER_S", 0.5)
-    monkeypatch.setattr(actor, "LAUNCH_WAIT_S", 60)
+    monkeypatch.setattr(generations, "LAUNCH_WAIT_S", 60)
     gpu.unlink()
     os.mkfifo(gpu)
 

@@ -9,8 +9,7 @@ import pytest
 
 from keepstep.protocol.notes import leave_note, notes
 from keepstep.reasons import EventReason
-from tests.workers.local_ranks import ranked
-from workers.agent.ranks import Ranks
+from tests.workers.local_ranks import Ranked, ranked
 
 PRELUDE = """
 import os, pathlib, time
@@ -20,28 +19,28 @@ shm = pathlib.Path("../shm")
 """
 
 
-def run_rank(home: Path, script: str) -> Ranks:
-    async def run() -> Ranks:
+def run_rank(home: Path, script: str) -> Ranked:
+    async def run() -> Ranked:
         async with ranked(home, PRELUDE + script) as node:
             await node.until(lambda: node.ranks.reports()[0].phase)
             (node.work / "watched").touch()
             assert [rank.exit_code for rank in await node.all_ended()] == [0]
-            return node.ranks
+            return node
 
     return asyncio.run(run())
 
 
 @pytest.mark.slow
 def test_a_text_among_the_metrics_is_left_out_and_reported(tmp_path: Path) -> None:
-    ranks = run_rank(tmp_path, 'StatusPage.open(shm / "board-0").metrics({"loss": "x", "lr": 1e-30})')
-    assert ranks.metrics() == {"lr": 1e-30}
-    assert [reason for _, reason, text in ranks.notes if "a metric is not a number" in text] == ["RecordIncomplete"]
+    node = run_rank(tmp_path, 'StatusPage.open(shm / "board-0").metrics({"loss": "x", "lr": 1e-30})')
+    assert node.ranks.metrics() == {"lr": 1e-30}
+    assert [reason for _, reason, text in node.context.notes if "a metric is not a number" in text] == ["RecordIncomplete"]
 
 
 @pytest.mark.slow
 def test_a_rank_gives_only_its_own_reasons_and_short_texts(tmp_path: Path) -> None:
     script = 'for reason in ("Preempting", "ExecStarted", "CurveJumped", "StateChanged"): leave_note(shm, 0, reason, "", "x" * 200_000)'
-    found = run_rank(tmp_path, script).notes
+    found = run_rank(tmp_path, script).context.notes
     assert [reason for _, reason, text in found if "xxx" in text] == ["StateChanged"]
     assert sum("may not give its reason" in text for _, _, text in found) == 3
     assert max(len(text) for _, _, text in found) == 4000
@@ -55,7 +54,7 @@ os.mkfifo(shm / "error-0.json")
 while not os.path.exists("watched"): time.sleep(0.01)
 os.truncate(shm / "board-0", 8192)
 """
-    texts = " ".join(text for _, _, text in run_rank(tmp_path, script).notes)
+    texts = " ".join(text for _, _, text in run_rank(tmp_path, script).context.notes)
     assert "it cannot be read" in texts
     assert "its status page was truncated" in texts
 

@@ -42,13 +42,13 @@ async def train_and_get_lost(spec: GroupSpec, patch: pytest.MonkeyPatch, step: i
 
         def is_safe() -> bool:
             agents = [actor.agent for actor in group.actors.values() if actor.agent.ranks.living]
-            return [agent.redundancy.safe_steps().on_peers for agent in agents] == [step] * len(spec.nodes)
+            return [agent.snapshots.redundancy.safe_steps().on_peers for agent in agents] == [step] * len(spec.nodes)
 
         await group.until(is_safe, 90)
         group.kill()
         lost = group.coordinator.group
         agents = [group.actors.pop(index).agent for index in spec.lineup]
-        await asyncio.gather(*(agent._close(keep_snapshots=True) for agent in agents))
+        await asyncio.gather(*(agent.parts.close(keep_snapshots=True) for agent in agents))
     assert sweep(spec.key, keep_snapshots=True) == []
     assert lost.restore is not None
     assert lost.incidents == lost.checkpoints == ()

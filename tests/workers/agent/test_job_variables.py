@@ -74,13 +74,13 @@ def test_ranks_and_commands_get_the_expanded_values(tmp_path: Path, monkeypatch:
             await group.launch()
             await group.until(lambda: group.agents[0].ranks.all_training, look=False)
             agent = group.agents[0]
-            agent.execs.open(ExecOrder("token", 1, ("sh", "-c", "echo ${PATH%%:*} $HEADER"), None))
+            agent.parts.execs.open(ExecOrder("token", 1, ("sh", "-c", "echo ${PATH%%:*} $HEADER"), None))
             pieces = [await agent.read_exec("token", 0)]
             while pieces[-1].exit_code is None:
                 pieces.append(await agent.read_exec("token", len(pieces)))
             assert b"".join(piece.stdout for piece in pieces).decode() == f"{tmp_path}/work/bin{' Bearer ***' * per_rank}\n"
-            assert "hunter2" not in str(agent.ranks.launcher_variables)
-            reasons = [reason for _, reason, text in agent.ranks.notes if text.startswith("env.")]
+            assert "hunter2" not in str(agent.parts.launcher.variables)
+            reasons = [reason for _, reason, text in agent.context.notes if text.startswith("env.")]
             assert reasons == [EventReason.VARIABLE_IGNORED, *[EventReason.COLD_START] * per_rank]
 
     asyncio.run(run())

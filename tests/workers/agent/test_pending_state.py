@@ -41,7 +41,7 @@ def _all_snapshots_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def steps(agent: Agent) -> list[int]:
-    return sorted(held.step for held in holdings(agent.shm, [0], verify=False))
+    return sorted(held.step for held in holdings(agent.context.shm, [0], verify=False))
 
 
 def test_ranks_wait_and_all_snapshots_stay_until_every_node_has_the_state(tmp_path: Path) -> None:
@@ -71,7 +71,7 @@ def test_a_damaged_step_costs_more_launches_but_no_budget(tmp_path: Path, monkey
         async with coordinated(led_spec(tmp_path), monkeypatch, SCRIPT) as group:
             await group.until(lambda: group.coordinator.group.best_step == 3 and steps(group.actors[0].agent) == [2, 3])
             agent = group.actors[0].agent
-            ((path, header),) = [(path, header) for *_, path, header in headers(agent.shm, [0]) if header.step == 3]
+            ((path, header),) = [(path, header) for *_, path, header in headers(agent.context.shm, [0]) if header.step == 3]
             flip(path, header.own_sections()[0].stop - 100)
             os.kill(agent.ranks.pids()[0], signal.SIGKILL)
             await group.until(lambda: [i.recovered_at for i in group.coordinator.group.incidents if i.recovered_at])

@@ -27,22 +27,20 @@ def time_to_import_torch(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def listener(one: Ranked, port: int) -> int:
     """The process below the launcher that listens there."""
-    assert one.ranks.launcher_pid is not None
-    found = [
-        pid for pid in descendants(one.ranks.launcher_pid) for each in psutil.Process(pid).net_connections() if each.laddr.port == port
-    ]
+    assert one.launcher.pid is not None
+    found = [pid for pid in descendants(one.launcher.pid) for each in psutil.Process(pid).net_connections() if each.laddr.port == port]
     return found[0]
 
 
 async def kill_store(one: Ranked, pid: int) -> None:
     os.kill(pid, signal.SIGKILL)
-    await one.until(lambda: 1 not in one.ranks.stores)
+    await one.until(lambda: 1 not in one.launcher.stores)
 
 
 def test_it_listens_on_the_address_of_its_node_only(tmp_path: Path) -> None:
     async def run() -> None:
         async with ranked(tmp_path, "import time; time.sleep(600)") as one:
-            port = await one.ranks.stores.open(1, "127.0.0.2")
+            port = await one.launcher.stores.open(1, "127.0.0.2")
             socket.create_connection(("127.0.0.2", port)).close()
             with pytest.raises(ConnectionRefusedError):
                 socket.create_connection(("127.0.0.1", port))
@@ -55,7 +53,7 @@ def test_a_store_that_ends_before_the_ranks_met_ends_them(tmp_path: Path, when: 
     async def run() -> None:
         async with ranked(tmp_path, "import time; time.sleep(600)") as one:
             await one.ranks.stop(0)
-            port = await one.ranks.stores.open(1, "127.0.0.1")
+            port = await one.launcher.stores.open(1, "127.0.0.1")
             pid = listener(one, port)
             if when == "before the launch":
                 await kill_store(one, pid)
@@ -65,7 +63,7 @@ def test_a_store_that_ends_before_the_ranks_met_ends_them(tmp_path: Path, when: 
                 await kill_store(one, pid)
             (report,) = await one.all_ended()
             assert (report.generation, report.signal, report.signaled_by_us) == (1, signal.SIGKILL, False)
-            assert [(rank, reason) for rank, reason, _ in one.ranks.notes] == [(0, "ComponentRestarted")]
+            assert [(rank, reason) for rank, reason, _ in one.context.notes] == [(0, "ComponentRestarted")]
 
     asyncio.run(run())
 
@@ -88,7 +86,7 @@ def test_ranks_that_have_met_go_on_without_it(tmp_path: Path) -> None:
     async def run() -> None:
         async with ranked(tmp_path, STEPS) as one:
             await one.ranks.stop(0)
-            port = await one.ranks.stores.open(1, "127.0.0.1")
+            port = await one.launcher.stores.open(1, "127.0.0.1")
             pid = listener(one, port)
             one.ranks.launch(LaunchOrder(1, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", port, True), None)
             await one.until(lambda: steps(one) >= 2)

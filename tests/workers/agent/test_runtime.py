@@ -13,6 +13,7 @@ import xxhash
 
 import keepstep
 from tests.workers.local_ranks import ranked
+from workers.agent.restore_tester import RestoreTester
 from workers.agent.warm_launchers import WarmLauncher
 from workers.checkpoint.writer import commit, write_share
 from workers.preparation.runtime import Runtime
@@ -54,7 +55,7 @@ def test_a_job_trains_and_tests_its_checkpoint_without_the_server(
             assert json.loads(node.log(0).splitlines()[-1]) == [runtime.python, runtime.python, "yes", 0o037, [], forks]
             storage = str(tmp_path / "saved")
             saved = commit(storage, "job", 1, 0, 1, 1, [write_share(node.shm, storage, 1, 1, 0, 0, 1, [0])], 1.0, 2.0)
-            result = await node.ranks.restore_tester.run(saved.url, 1, [0], 1)
+            result = await RestoreTester(node.shm).run(saved.url, 1, [0], 1)
             assert (result.problem, result.compared) == (None, True)
 
     try:

@@ -177,7 +177,7 @@ print("weights", weights.item())
 
 async def next_store(one: Ranked) -> int:
     await one.ranks.stop(0)
-    return await one.ranks.stores.open(1, "127.0.0.1")
+    return await one.launcher.stores.open(1, "127.0.0.1")
 
 
 def restart(one: Ranked, port: int) -> None:
@@ -190,7 +190,7 @@ def log(one: Ranked, rank: int) -> str:
 
 
 def strangers(one: Ranked) -> list[str]:
-    return sorted(text.partition(". Find")[0] for _, reason, text in one.ranks.notes if reason == "StrangerConnected")
+    return sorted(text.partition(". Find")[0] for _, reason, text in one.context.notes if reason == "StrangerConnected")
 
 
 @pytest.mark.slow

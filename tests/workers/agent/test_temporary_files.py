@@ -12,7 +12,7 @@ import pytest
 
 from tests.users import NOBODY, needs_root
 from tests.workers.local_agents import Led, led, led_spec
-from workers.agent import supervisor
+from workers.agent import node_setup
 from workers.system import processes
 
 SHARES = """
@@ -41,8 +41,8 @@ def test_what_killed_ranks_and_their_helpers_leave_goes_with_the_group(tmp_path:
             os.kill(agent.ranks.pids()[0], signal.SIGKILL)
             await group.until(lambda: not agent.ranks.living, look=False)
             assert stat.S_ISSOCK(os.stat(socket).st_mode)
-            assert socket.parents[1] == agent.tmp
-        assert not agent.tmp.exists()
+            assert socket.parents[1] == agent.context.tmp
+        assert not agent.context.tmp.exists()
 
     asyncio.run(run())
 
@@ -51,10 +51,10 @@ def test_a_deleted_folder_is_recreated_for_the_next_ranks(tmp_path: Path) -> Non
     async def run() -> None:
         async with led(led_spec(tmp_path), MAKES) as group:
             (agent,) = group.agents
-            await group.until(lambda: agent.ranks.ready, look=False)
-            agent.tmp.rmdir()
+            await group.until(lambda: agent.parts.launcher.ready, look=False)
+            agent.context.tmp.rmdir()
             await group.launch()
-            assert (await printed(group, tmp_path)).parent == agent.tmp
+            assert (await printed(group, tmp_path)).parent == agent.context.tmp
 
     asyncio.run(run())
 
@@ -65,12 +65,12 @@ def test_a_node_where_another_user_has_taken_the_folder_says_so(tmp_path: Path, 
     taken.mkdir()
     os.chown(taken, NOBODY, NOBODY)
     monkeypatch.setattr(processes, "TMP", taken)
-    monkeypatch.setattr(supervisor, "PREPARE_PAUSES_S", ())
+    monkeypatch.setattr(node_setup, "PREPARE_PAUSES_S", ())
 
     async def run() -> None:
         async with led(led_spec(tmp_path / "storage"), MAKES) as group:
             (agent,) = group.agents
-            await group.until(lambda: agent.problem, look=False)
+            await group.until(lambda: agent.parts.setup.problem, look=False)
             assert f"{taken} belongs to user nobody" in str(agent.status().problem)
             assert f"`sudo rm -r {taken}`" in str(agent.status().problem)
 

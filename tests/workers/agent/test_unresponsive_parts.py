@@ -13,7 +13,7 @@ from keepstep.launcher.process_tree import os_state
 from keepstep.protocol.report import Source
 from tests.workers.local_ranks import ranked
 from tests.workers.make import NOW, ended, group, look, rank, short, spec, status
-from workers.agent import ranks
+from workers.agent import launcher_client
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.working_dir import missing
 from workers.checkpoint.catalog import clear_staged
@@ -28,16 +28,16 @@ SLEEPS = "import time\ntime.sleep(600)\n"
 
 
 def test_a_launcher_that_does_not_answer_is_ended_with_its_ranks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranks, "STOP_S", 0.5)
+    monkeypatch.setattr(launcher_client, "STOP_S", 0.5)
 
     async def run() -> list[int]:
         async with ranked(tmp_path, SLEEPS, ranks=2) as one:
             pids = list(one.ranks.pids().values())
-            assert one.ranks.launcher_pid is not None
-            os.kill(one.ranks.launcher_pid, signal.SIGSTOP)
+            assert one.launcher.pid is not None
+            os.kill(one.launcher.pid, signal.SIGSTOP)
             assert await one.ranks.stop(0) == []
             assert not one.ranks.living
-            assert not one.ranks.launcher_lives
+            assert not one.launcher.is_alive
             return [pid for pid in pids if os_state(pid) not in (None, "Z")]
 
     assert asyncio.run(run()) == []
@@ -49,18 +49,18 @@ def test_a_launcher_that_still_imports_is_not_asked_to_stop_what_it_does_not_hav
 
     async def run() -> None:
         async with ranked(tmp_path, SLEEPS, ranks=2) as one:
-            first = one.ranks.launcher_pid
+            first = one.launcher.pid
             assert first is not None
             os.kill(first, signal.SIGKILL)
             await one.until(lambda: not one.ranks.living)
-            one.ranks.start_launcher(one.work)
-            second = one.ranks.launcher_pid
+            one.launcher.start(one.work)
+            second = one.launcher.pid
             assert second is not None
             os.kill(second, signal.SIGSTOP)
             assert await asyncio.wait_for(one.ranks.stop(0), 1) == []
             os.kill(second, signal.SIGCONT)
-            await one.until(lambda: one.ranks.ready)
-            assert one.ranks.launcher_pid == second
+            await one.until(lambda: one.launcher.ready)
+            assert one.launcher.pid == second
 
     asyncio.run(run())
 
@@ -125,7 +125,7 @@ def test_many_ranks_with_large_secrets_are_launched_by_a_launcher_that_pauses(tm
     async def run() -> None:
         async with ranked(tmp_path, "import time; time.sleep(600)\n", ranks=64, secrets=Secrets({"LARGE": "x" * 60_000})) as one:
             await one.ranks.stop(0)
-            launcher = one.ranks.launcher_pid
+            launcher = one.launcher.pid
             assert launcher is not None
             os.kill(launcher, signal.SIGSTOP)
             one.ranks.launch(LaunchOrder(1, RestoreOrder(Source.NONE, 0), 1, "127.0.0.1", 1, False), None)

@@ -164,7 +164,7 @@ async def let_go(group: Led, *pipes: int) -> None:
         for pipe in pipes:
             with contextlib.suppress(BlockingIOError):
                 os.read(pipe, 1 << 20)
-        return all(write.done for write in group.agents[0].shares.stuck)
+        return all(write.done for write in group.agents[0].snapshots.shares.stuck)
 
     await group.until(read)
     for pipe in pipes:
@@ -181,7 +181,7 @@ def test_storage_that_hangs_holds_up_neither_the_next_nor_the_end(tmp_path: Path
             (message,) = group.heard("CheckpointFailed", "accepted no data")
             assert message.startswith(f"step 20: {tmp_path} accepted no data for ")
             assert "(0 of 40" in message
-            assert len(group.agents[0].shares.stuck) == 1
+            assert len(group.agents[0].snapshots.shares.stuck) == 1
             await group.until(lambda: len(group.group.checkpoints) >= 2)
             assert 20 not in [c.step for c in group.group.checkpoints]
             await let_go(group, pipe)
@@ -249,7 +249,7 @@ def test_a_bit_that_flips_in_the_last_snapshot_costs_one_step(tmp_path: Path) ->
         async with led(led_spec(tmp_path), ends_at(30)) as group:
             await group.launch()
             await ended(group)
-            flip_in_slot(group.agents[0].shm, 0, 30, Part.OWN, 200_000)
+            flip_in_slot(group.agents[0].context.shm, 0, 30, Part.OWN, 200_000)
             assert await group.save_last() == "a snapshot of step 30 was damaged, so the newest checkpoint has step 29"
             assert group.heard("CheckpointFailed", "the snapshot of rank 0 at step 30 does not match its checksum")
             assert [(ref.step, verify(ref.url)) for ref in catalog(str(tmp_path))] == [(29, None)]
@@ -376,7 +376,7 @@ def test_a_share_that_another_coordinator_asked_for_is_waited_for_and_written_on
         async with led(led_spec(tmp_path), ends_at(30)) as group:
             await group.launch()
             await ended(group)
-            shares, pipe = group.agents[0].shares, hang(tmp_path, 30)
+            shares, pipe = group.agents[0].snapshots.shares, hang(tmp_path, 30)
             first, second = (asyncio.create_task(shares.write(WriteShare(30, 0))) for _ in range(2))
             await group.until(lambda: shares.progress is not None, look=False)
             assert not any((await asyncio.wait({first, second}, timeout=0.1))[0])

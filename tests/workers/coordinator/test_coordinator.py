@@ -154,7 +154,7 @@ def test_a_server_that_does_not_lead_any_more_is_refused(tmp_path: Path, monkeyp
                 with pytest.raises(StaleServer, match="lease 4 of this server has expired; the server with lease 5 leads"):
                     await order(4)
             (agent,) = group.actors.values()
-            await group.until(lambda: agent.agent.keeper.kept.state.group.fence == 5)
+            await group.until(lambda: agent.agent.parts.keeper.kept.state.group.fence == 5)
             group.kill()
             group.lead(fence=1)
             await trains(group)

@@ -135,7 +135,7 @@ def test_a_poll_does_not_repeat_the_answer_of_an_order(tmp_path: Path) -> None:
             await one.launch()
             await one.until(lambda: (one.steps() or 0) > 3, look=False)
             stop = asyncio.create_task(agent.apply(1, StopRanks(0)))
-            poll = asyncio.create_task(agent.poll(1, agent.version, 600))
+            poll = asyncio.create_task(agent.poll(1, agent._changes.version, 600))
             assert (await stop).stopped
             await asyncio.sleep(0)
             assert not poll.done()
@@ -168,15 +168,15 @@ def test_an_agent_remembers_its_lineup_and_hosts(tmp_path: Path) -> None:
     async def run() -> None:
         async with led(led_spec(tmp_path), script="") as one:
             (agent,), first, new = one.agents, one.spec.nodes[0], NodePlace(1, "n1")
-            await one.until(lambda: agent.ranks.ready)
+            await one.until(lambda: agent.parts.launcher.ready)
             await agent.apply(1, Adopt((1, 9), (0, 1), (new,)))
             late = await agent.apply(1, Adopt((1, 8), (0,), ()))
             assert late.lineup == replace(one.spec, nodes=(first, new)).lineup_hash
-            await one.until(lambda: StateKeeper(agent.shm).kept.nodes == (first, new), look=False)
+            await one.until(lambda: StateKeeper(agent.context.shm).kept.nodes == (first, new), look=False)
             for one.generation, hosts in ((GENERATION, ("10.9.9.9",)), (GENERATION + 1, ())):
                 launched = await agent.apply(1, LaunchRanks(LaunchOrder(one.generation, NOTHING, 1, "127.0.0.1", 1, False, hosts=hosts)))
                 assert launched.generation == one.generation
-                assert "10.9.9.9" in NodeFiles(agent.shm).trusted().read_text()
+                assert "10.9.9.9" in NodeFiles(agent.context.shm).trusted().read_text()
                 await one.stop()
 
     asyncio.run(run())

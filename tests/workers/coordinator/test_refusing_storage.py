@@ -15,7 +15,7 @@ from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.orchestrator.make import attempt, job, spec
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group
-from workers.agent import supervisor
+from workers.agent import node_setup
 from workers.contract.messages import Outcome
 
 
@@ -23,7 +23,7 @@ from workers.contract.messages import Outcome
 @pytest.mark.usefixtures("s3_url")
 @pytest.mark.parametrize("storage", ["/sys/checkpoints", "s3://bucket/checkpoints"], ids=["folder", "bucket"])
 def test_an_unwritable_storage_is_the_jobs_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, storage: str) -> None:
-    monkeypatch.setattr(supervisor, "PREPARE_PAUSES_S", ())
+    monkeypatch.setattr(node_setup, "PREPARE_PAUSES_S", ())
     read_only = {"Effect": "Deny", "Principal": "*", "Action": "s3:PutObject", "Resource": "arn:aws:s3:::bucket/*"}
     fsspec.filesystem("s3").call_s3("put_bucket_policy", Bucket="bucket", Policy=json.dumps({"Statement": [read_only]}))
     usual = led_spec(tmp_path)

@@ -59,7 +59,7 @@ async def stop(group: Group, *, preempts: bool = False) -> int:
 
 async def last_ranks_verdict(group: Group) -> StepVerdict:
     await group.until(lambda: group.coordinator.group.training)
-    shm = group.actors[group.spec.lineup[-1]].agent.shm
+    shm = group.actors[group.spec.lineup[-1]].agent.context.shm
     return await group.until(lambda: read_verdict(shm, group.spec.world_size - 1, group.spec.first_generation))
 
 
@@ -107,7 +107,7 @@ def test_a_sketch_that_arrives_after_the_commit_verifies_the_next_attempt(tmp_pa
             (checkpoint,) = await group.until(lambda: group.coordinator.group.checkpoints)
             (tmp_path / "work/wait-8").touch()
             (tmp_path / "work/wait-5").unlink()
-            await group.until(group.actors[0].agent.shares._late_sketches.done)
+            await group.until(group.actors[0].agent.snapshots.shares._late_sketches.done)
         (tmp_path / "work/wait-8").unlink()
         async with coordinated(following(spec, 8), monkeypatch, SCRIPT) as group:
             verdict = await last_ranks_verdict(group)

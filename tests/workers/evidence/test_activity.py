@@ -120,6 +120,6 @@ def test_a_deadlock_of_two_collectives_differs_from_waiting_for_a_sleeping_rank(
             stacks = {s.rank: s for s in await asyncio.to_thread(take_stacks, one.ranks.pids())}
             one.ranks.read_boards()
             assert activity(one.ranks.reports()[0], stacks[0], on_gpus=False) is Activity.IN_COLLECTIVE
-            return is_certain(one.ranks.spec, one.ranks.reports(), stacks)
+            return is_certain(one.context.spec, one.ranks.reports(), stacks)
 
     assert asyncio.run(run()) is deadlock

@@ -182,7 +182,7 @@ def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_u
             for place in given.nodes:
                 monkeypatch.setattr(working_dir, "USERS_TMP", tmp_path / place.node_id)
                 group.actors[place.index] = Actor(Agent(given, place, "127.0.0.1", False, NO_SECRETS, "tests"))
-                await group.until(lambda: all(actor.agent.ranks.ready for actor in group.actors.values()))
+                await group.until(lambda: all(actor.agent.parts.launcher.ready for actor in group.actors.values()))
             group.placed.set()
             await group.until(lambda: files.below("saved") and printed(0) == [b"waiting\n"] * 2)
             assert files.below("work") == []
@@ -259,10 +259,10 @@ def test_an_attempt_warns_if_a_lost_one_left_no_files_here(
     async def run() -> list[str]:
         agent = Agent(given, given.nodes[0], "127.0.0.1", False, NO_SECRETS, "tests")
         try:
-            await agent._tasks[0]  # its working directory
-            await agent.files.prepare(PrepareFiles(1, has_state=True), 60)
-            return [reason for _, reason, _ in agent.ranks.notes]
+            await next(iter(agent._tasks))  # its working directory
+            await agent.parts.files.prepare(PrepareFiles(1, has_state=True), 60)
+            return [reason for _, reason, _ in agent.context.notes]
         finally:
-            await agent._close()
+            await agent.parts.close(keep_snapshots=False)
 
     assert ("WorkSkipped" in asyncio.run(run())) is warns

@@ -126,12 +126,12 @@ def test_a_kill_while_outputs_are_stored_only_delays_success(
 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path, outputs=OUTPUTS), monkeypatch, WRITES) as running:
-            await running.until(lambda: running.actors and ("store", 0) in running.actors[0].agent.files._tasks)
+            await running.until(lambda: running.actors and ("store", 0) in running.actors[0].agent.parts.files._tasks)
             assert "storing the outputs" in (await running.coordinator.report()).message
             if victim == "agent":
                 dying = running.actors[0]
                 dying.died = True
-                await dying.agent._close()
+                await dying.agent.parts.close(keep_snapshots=False)
             else:
                 running.kill()
                 running.lead()

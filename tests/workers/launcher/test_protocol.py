@@ -59,13 +59,13 @@ def test_a_launcher_of_another_version_fails_the_start(tmp_path: Path) -> None:
     async def start() -> str | None:
         node = Ranked(tmp_path, "", 1, env={"PYTHONPATH": str(tmp_path)})
         try:
-            node.ranks.start_launcher(node.work)
-            await node.until(lambda: node.ranks.problem or node.ranks.ready)
-            assert not node.ranks.ready
-            return node.ranks.problem
+            node.launcher.start(node.work)
+            await node.until(lambda: node.launcher.problem or node.launcher.ready)
+            assert not node.launcher.ready
+            return node.launcher.problem
         finally:
-            node.ranks.close()
-            sweep(node.ranks.spec.key)
+            node.close()
+            sweep(node.context.spec.key)
 
     assert asyncio.run(start()) == (
         f"KeepStep on the node speaks protocol version {VERSION}, but KeepStep in the job's Python speaks version 999, "

@@ -92,7 +92,7 @@ def test_a_script_saves_behind_whatever_runs_it(tmp_path: Path, command: tuple[s
             await one.until(lambda: "up" in one.log(0))
             one.ranks.terminate()
             (report,) = await one.all_ended()
-            return report, one.log(0), [pid for pid in group_processes(one.ranks.spec.key) if pid not in known(one)]
+            return report, one.log(0), [pid for pid in group_processes(one.context.spec.key) if pid not in known(one)]
 
     report, log, left = asyncio.run(run())
     assert "saved after 1 signal" in log
@@ -104,7 +104,7 @@ def test_a_script_saves_behind_whatever_runs_it(tmp_path: Path, command: tuple[s
 
 def known(one: Any) -> list[int]:
     """The launcher and what waits beside its ranks."""
-    launcher = one.ranks.launcher_pid
+    launcher = one.launcher.pid
     return [launcher, *map(int, Path(f"/proc/{launcher}/task/{launcher}/children").read_text().split())]
 
 
@@ -122,7 +122,7 @@ def test_a_helper_that_does_not_end_is_killed_with_the_grace(tmp_path: Path) -> 
             assert one.ranks.reports()[0].ended_at is None
             assert await one.ranks.stop(0) == []
             (report,) = await one.all_ended()
-            assert len(group_processes(one.ranks.spec.key)) == 1 + len(known(one)) - 1
+            assert len(group_processes(one.context.spec.key)) == 1 + len(known(one)) - 1
             return report
 
     report = asyncio.run(run())

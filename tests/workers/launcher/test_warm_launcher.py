@@ -67,7 +67,7 @@ def run(home: Path, warm: WarmLauncher | None, script: str = "print(0)", **chang
         async with ranked(home, script, warm=warm, **changes) as one:
             (report,) = await one.all_ended()
             assert report.exit_code == 0, one.log(0)
-            return json.loads(one.log(0).splitlines()[-1]), " ".join(text for _, _, text in one.ranks.notes)
+            return json.loads(one.log(0).splitlines()[-1]), " ".join(text for _, _, text in one.context.notes)
 
     return asyncio.run(job())
 
@@ -97,11 +97,11 @@ def test_strings_have_the_same_hash_in_every_launcher(tmp_path: Path, warm: Warm
 def test_a_job_needs_no_warm_launcher_and_all_its_processes_end(tmp_path: Path, warm: WarmLauncher, fault: int) -> None:
     async def job() -> None:
         async with ranked(tmp_path, HIDES_A_DAEMON, warm=warm) as one:
-            process, rank, launcher = warm.process(), one.ranks.pids()[0], one.ranks.launcher_pid
+            process, rank, launcher = warm.process(), one.ranks.pids()[0], one.launcher.pid
             process.send_signal(fault)
             daemon = int(await one.until(lambda: one.log(0)))
             await one.until(lambda: os_state(process.pid) in (None, "Z", "T"))
-            assert set(group_processes(one.ranks.spec.key)) & {rank, launcher, process.pid} == {rank, launcher}
+            assert set(group_processes(one.context.spec.key)) & {rank, launcher, process.pid} == {rank, launcher}
             os.kill(launcher, signal.SIGKILL)
             assert (await one.all_ended())[0].launcher_lost
             assert is_gone(daemon)

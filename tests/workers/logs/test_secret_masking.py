@@ -172,7 +172,7 @@ LARGEST = "\x01" * (MAX_SECRETS_BYTES - 100)  # spelled with six bytes each on t
 async def _run(tmp_path: Path) -> tuple[RankReport, str, str]:
     async with ranked(tmp_path, SCRIPT, secrets=Secrets({"TOKEN": "hunter2-hunter2", "RANK_": "s", "LARGEST": LARGEST})) as one:
         (report,) = await one.all_ended()
-        one.ranks.close()
+        one.close()
         one.ranks.settle()
         return report, one.log(0), (one.shm / "error-0.json").read_text()
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.workers.local_agents import led, led_spec
 from tests.workers.make import GENERATION, NOTHING, NOW, group, look, recovery, spec, status
-from workers.agent import supervisor
+from workers.agent import node_setup
 from workers.agent.working_dir import prepare
 from workers.contract.messages import FailureClass, Outcome
 from workers.policy.group import Stage
@@ -89,8 +89,8 @@ def test_a_working_directory_that_cannot_be_made_is_tried_again(
             raise left.pop()
         return prepare(*args)
 
-    monkeypatch.setattr(supervisor, "PREPARE_PAUSES_S", (0.01, 0.01))
-    monkeypatch.setattr(supervisor, "prepare", fails_at_first)
+    monkeypatch.setattr(node_setup, "PREPARE_PAUSES_S", (0.01, 0.01))
+    monkeypatch.setattr(node_setup, "prepare", fails_at_first)
 
     async def run() -> None:
         async with led(led_spec(tmp_path / "storage")) as one:

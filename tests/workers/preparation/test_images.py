@@ -69,7 +69,7 @@ async def main(spec, script, *secrets):
         from ray._private import worker
         worker._global_node = types.SimpleNamespace(get_session_dir_path=lambda: os.path.dirname(spec.storage_url))
     async with led(spec, script, *secrets) as group:
-        await group.until(lambda: group.agents[0].ranks.ready, within=90)
+        await group.until(lambda: group.agents[0].parts.launcher.ready, within=90)
         await group.launch()
         await group.until(group.steps)
         print(group.agents[0].ranks.pids()[0], flush=True)
@@ -133,12 +133,13 @@ def test_a_job_recovers_in_its_container_and_leaves_nothing(podman: Podman, tmp_
             await group.until(lambda: group.coordinator.group.training or group.coordinator.group.outcome, within=90)
             assert group.coordinator.group.training, group.coordinator.group
             ranks = group.actors[0].agent.ranks
+            launcher = group.actors[0].agent.parts.launcher
             await group.until(lambda: ranks.all_training)
             assert facts(tmp_path)[:3] == [PREFIX, ["image", "node", "job:image", None, None], True]
             assert await asyncio.to_thread(is_seen_training, ranks.pids()[0])
             for generation, victim in enumerate(("rank", "launcher", "the engine's client"), 1):
                 (container,), rank, daemon = podman.containers()[-1:], ranks.pids()[0], facts(tmp_path)[3]
-                os.kill({"rank": rank, "launcher": psutil.Process(rank).ppid()}.get(victim, ranks.launcher_pid), signal.SIGKILL)
+                os.kill({"rank": rank, "launcher": psutil.Process(rank).ppid()}.get(victim, launcher.pid), signal.SIGKILL)
                 await group.until(lambda: ranks.generation == generation and ranks.all_training and group.coordinator.group.training, 60)  # noqa: B023
                 assert have_ended(rank, daemon), victim
                 await group.until(lambda: len(podman.containers()) == 1)
@@ -163,7 +164,7 @@ def test_secrets_stay_out_of_command_lines_and_exec_runs_in_the_image(podman: Po
             assert secret not in str([process.info for process in psutil.process_iter(["cmdline"])])
             assert secret.encode() not in podman.run("inspect", "--latest").stdout
             agent, pieces = group.agents[0], []
-            agent.execs.open(ExecOrder("t", 0, ("python", "-c", "import sys; print(sys.base_prefix); sys.exit(3)"), None))
+            agent.parts.execs.open(ExecOrder("t", 0, ("python", "-c", "import sys; print(sys.base_prefix); sys.exit(3)"), None))
             while not pieces or pieces[-1].exit_code is None:
                 pieces.append(await agent.read_exec("t", len(pieces)))
             assert (b"".join(piece.stdout for piece in pieces).decode(), pieces[-1].exit_code) == (f"{PREFIX}\n", 3)

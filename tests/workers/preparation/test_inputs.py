@@ -251,7 +251,7 @@ def test_an_agent_reports_changed_data(tmp_path: Path) -> None:
 
     async def status(given: GroupSpec) -> Any:
         async with led(given) as group:
-            await group.until(lambda: group.agents[0].ranks.ready or group.agents[0].problem, look=False)
+            await group.until(lambda: group.agents[0].parts.launcher.ready or group.agents[0].parts.setup.problem, look=False)
             return group.agents[0].status()
 
     assert asyncio.run(status(led_spec(tmp_path / "job", **fields))).ready

@@ -149,16 +149,18 @@ def test_a_spare_prepares_before_it_gets_any_order(index: Index, tmp_path: Path,
     async def prepare_spare() -> Agent:
         async with led(given) as group:
             spare = Agent(given, NodePlace(1, "n1"), "127.0.0.1", adopts=False, secrets=NO_SECRETS, owner="tests")
-            spare.preparation.cache = NodeCache(tmp_path / "spare", 1 << 40)
+            spare.parts.preparation.cache = NodeCache(tmp_path / "spare", 1 << 40)
             group.agents.append(spare)
-            await group.until(lambda: spare.ranks.ready or any(agent.problem for agent in group.agents), within=60, look=False)
-            assert spare.ranks.ready, [agent.problem for agent in group.agents]
+            await group.until(
+                lambda: spare.parts.launcher.ready or any(agent.parts.setup.problem for agent in group.agents), within=60, look=False
+            )
+            assert spare.parts.launcher.ready, [agent.parts.setup.problem for agent in group.agents]
             return spare
 
     spare = asyncio.run(prepare_spare())
-    assert Path(spare.ranks.runtime.python).is_relative_to(tmp_path / "spare")
-    assert version(spare.ranks.runtime, "tool") == "1.0"
-    assert b"inputs/data has 1 files" in spare.preparation._log
+    assert Path(spare.parts.launcher.runtime.python).is_relative_to(tmp_path / "spare")
+    assert version(spare.parts.launcher.runtime, "tool") == "1.0"
+    assert b"inputs/data has 1 files" in spare.parts.preparation._log
 
 
 @pytest.mark.slow

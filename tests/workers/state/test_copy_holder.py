@@ -320,7 +320,7 @@ def test_a_single_process_that_outruns_its_copy_gets_rounds(tmp_path: Path, monk
             CopyStore(holder.shm, lag_three_steps, lambda: None).serve(holder.port)
             (tmp_path / "work/until").write_text(str(10**9))
             await job.group.until(lambda: (job.copied_step or 0) > 1, WAIT_S)
-            assert agent.redundancy.rounds is not None
+            assert agent.snapshots.redundancy.rounds is not None
 
     asyncio.run(scenario())
 

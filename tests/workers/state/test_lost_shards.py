@@ -94,7 +94,10 @@ class Job:
 
     async def safe(self) -> None:
         def is_safe() -> bool:
-            nodes, found = len(self.group.coordinator.group.spec.nodes), [a.redundancy.safe_steps() for a in self.agents if a.ranks.living]
+            nodes, found = (
+                len(self.group.coordinator.group.spec.nodes),
+                [a.snapshots.redundancy.safe_steps() for a in self.agents if a.ranks.living],
+            )
             return [safe.on_peers if nodes > 1 else safe.in_memory for safe in found] == [self.step] * nodes
 
         await self.group.until(is_safe, WAIT_S)
@@ -148,7 +151,7 @@ def test_lost_nodes_come_back_one_after_the_other(tmp_path: Path, monkeypatch: p
         assert await job.lose(0) == (Source.PEER, 2)
         await job.safe()  # the new node protects the restored step
         generation = job.group.coordinator.group.generation
-        await job.group.kill_agent(job.agents[0].index)
+        await job.group.kill_agent(job.agents[0].context.index)
         assert await job.restored(generation) == (Source.MEMORY, 2)
         assert await job.lose(1) == (Source.PEER, 2)
         await job.train()
@@ -171,7 +174,10 @@ def test_survivors_save_the_share_of_a_lost_node(tmp_path: Path, monkeypatch: py
         for rank in range(3):
             (weights,) = (array for array in load_file(f"{saved.url}/{rank_file(rank)}").values() if array.size == 2_500_000)
             assert (weights == np.random.default_rng(rank).integers(0, 2**20, 2_500_000) + 2).all()
-        assert [(rank, header.step) for rank, *_, header in headers(stand_in.shm, range(3))] == [(0, 2), (1, 2)]  # no more than before
+        assert [(rank, header.step) for rank, *_, header in headers(stand_in.context.shm, range(3))] == [
+            (0, 2),
+            (1, 2),
+        ]  # no more than before
 
     run(tmp_path, monkeypatch, PLAIN, 3, story, replace_s=900.0 if suspended else 0.0)
 
@@ -182,11 +188,11 @@ def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_pat
         assert await job.lose(2) == (Source.PEER, 2)
         await job.train()
         for agent in job.agents:
-            state = next(header.end for *_, header in headers(agent.shm, agent.ranks.numbers))
-            assert sum(path.stat().st_blocks * 512 for path in agent.shm.rglob("*") if path.is_file()) < 3 * state
+            state = next(header.end for *_, header in headers(agent.context.shm, agent.context.training_ranks))
+            assert sum(path.stat().st_blocks * 512 for path in agent.context.shm.rglob("*") if path.is_file()) < 3 * state
 
         generation, damaged = job.group.coordinator.group.generation, job.agents[1]
-        flip(next(path for *_, path, header in headers(damaged.shm, [1]) if header.step == job.step), 10**7)
+        flip(next(path for *_, path, header in headers(damaged.context.shm, [1]) if header.step == job.step), 10**7)
         os.kill(damaged.ranks.pids()[1], signal.SIGKILL)
         assert await job.restored(generation) == (Source.PEER, 3)
         await job.train()
@@ -216,10 +222,12 @@ def test_four_nodes_shrink_to_one_and_leave_nothing_of_earlier_sizes(tmp_path: P
             assert await job.lose(position, replaced=False) == (Source.PEER, job.step)
             assert sizes(job) == {len(job.agents) + 1}  # the restored step stays protected
             await job.train()
-            await job.group.until(lambda: sizes(job) == {len(job.agents)} - {1} and not any(copies(agent.shm) for agent in job.agents))
+            await job.group.until(
+                lambda: sizes(job) == {len(job.agents)} - {1} and not any(copies(agent.context.shm) for agent in job.agents)
+            )
 
     def sizes(job: Job) -> set[int]:
-        return {held.world_size for agent in job.agents for held in held_parity(agent.shm)}
+        return {held.world_size for agent in job.agents for held in held_parity(agent.context.shm)}
 
     run(tmp_path, monkeypatch, FULLY_SHARD, 4, story, min_nodes=1, shrink_s=0.0)
 
@@ -228,7 +236,9 @@ def test_parity_protects_the_first_step_after_all_nodes_were_cleaned(tmp_path: P
     async def story(job: Job) -> None:
         await job.train()
         for agent in job.agents:
-            agent.shm.rename(removed := agent.shm.with_name(f"{agent.shm.name}-removed"))  # at once, because threads still write there
+            agent.context.shm.rename(
+                removed := agent.context.shm.with_name(f"{agent.context.shm.name}-removed")
+            )  # at once, because threads still write there
             shutil.rmtree(removed, ignore_errors=True)
         await job.train()
         await job.train()

@@ -60,14 +60,16 @@ class Job:
 
     async def train_until_safe(self, protected: bool = True) -> None:
         """Take the steps up to the next one that a round wants."""
-        files = [RoundFiles(agent.shm) for agent in self.agents]
+        files = [RoundFiles(agent.context.shm) for agent in self.agents]
         await self.until(lambda: all((each.verdict() or Verdict()).next > self.step for each in files))
         await self.train((files[0].verdict() or Verdict()).next - self.step)
         await self.until(lambda: all((each.verdict() or Verdict()).safe == self.step for each in files))
         await self.shows(self.step, self.step if protected else 0)
 
     def held(self) -> list[set[int]]:
-        return [{h.step for h in holdings(agent.shm, agent.ranks.numbers, verify=True) if h.valid} for agent in self.agents]
+        return [
+            {h.step for h in holdings(agent.context.shm, agent.context.training_ranks, verify=True) if h.valid} for agent in self.agents
+        ]
 
     def warnings(self) -> list[str]:
         return [text for agent in self.agents for _, reason, text in agent.status().notes if reason is EventReason.SNAPSHOTS_DEGRADED]
@@ -93,27 +95,29 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
         await job.until(lambda: job.held() == [{1}, {1}, set()])
         (tmp_path / "hold-2").unlink()
         await job.train()
-        await job.until(lambda: all(RoundFiles(agent.shm).verdict() for agent in job.agents))
+        await job.until(lambda: all(RoundFiles(agent.context.shm).verdict() for agent in job.agents))
         await job.train()
         await job.train_until_safe()
         for step in range(job.step + 1, job.step + 4):
             await job.train_until_safe()
             assert job.step == step
 
-        safe, stalled = job.step, job.agents[1].redundancy.rounds
+        safe, stalled = job.step, job.agents[1].snapshots.redundancy.rounds
         assert stalled is not None
         with stalled._protecting:
             await job.train(20)
             await job.shows(safe + 1, safe)
             assert job.held() == [{safe, safe + 1}] * 3
-            assert all(safe in {held.step for held in held_parity(agent.shm)} for agent in job.agents)
+            assert all(safe in {held.step for held in held_parity(agent.context.shm)} for agent in job.agents)
         await job.shows(safe + 1, safe + 1)
         await job.train_until_safe()
 
         await job.group.launch(RestoreOrder(Source.MEMORY, job.step))
-        assert all(RoundFiles(agent.shm).verdict() for agent in job.agents)  # before a rank can overwrite the restored step
-        await job.until(lambda: all(a.redundancy.rounds and a.redundancy.safe_steps().on_peers == job.step for a in job.agents))
-        with contextlib.closing(await asyncio.to_thread(Channel.open, job.agents[1].port.address)) as channel:
+        assert all(RoundFiles(agent.context.shm).verdict() for agent in job.agents)  # before a rank can overwrite the restored step
+        await job.until(
+            lambda: all(a.snapshots.redundancy.rounds and a.snapshots.redundancy.safe_steps().on_peers == job.step for a in job.agents)
+        )
+        with contextlib.closing(await asyncio.to_thread(Channel.open, job.agents[1].parts.port.address)) as channel:
             channel.send(Call(0, 10**6, Verdict(99, 99, 100)))
             with pytest.raises(StateError, match="generation 0 is out of date"):
                 await asyncio.to_thread(channel.receive, Answer)
@@ -122,7 +126,7 @@ def test_every_step_becomes_safe_and_training_never_waits_for_a_stalled_peer(tmp
 
         safe = job.step
         monkeypatch.setattr(rounds, "STUCK_S", 0)
-        job.agents[2].redundancy.end()
+        job.agents[2].snapshots.redundancy.end()
         await job.train(5)
         await job.until(job.warnings)
         assert "An agent does not answer" in job.warnings()[0]
@@ -145,7 +149,7 @@ def test_without_room_for_parity_steps_become_safe_without_it_and_the_user_hears
         (warning,) = job.warnings()
         assert "losing a node may cost all steps since the last checkpoint" in warning
         assert "a node lacks 4 MiB of memory for it. Enlarge shared memory" in warning
-        assert [held_parity(agent.shm) for agent in job.agents] == [(), ()]
+        assert [held_parity(agent.context.shm) for agent in job.agents] == [(), ()]
 
     run(tmp_path, [LARGE, LARGE], test)
 
@@ -157,12 +161,12 @@ def test_a_damaged_snapshot_does_not_hide_a_later_loss_of_parity(tmp_path: Path,
     async def test(job: Job) -> None:
         for _ in range(3):
             await job.train_until_safe()
-        verifier = job.agents[1].redundancy.rounds
+        verifier = job.agents[1].snapshots.redundancy.rounds
         assert verifier is not None
         with verifier._protecting:
             await job.train()
             await job.shows(job.step, job.step - 1)
-            flip_in_slot(job.agents[0].shm, 0, job.step, Part.OWN, 0)
+            flip_in_slot(job.agents[0].context.shm, 0, job.step, Part.OWN, 0)
         await job.until(job.warnings)
         await job.train_until_safe()
 
@@ -179,9 +183,9 @@ def test_small_ranks_have_no_rounds_and_a_neighbor_counts_only_while_it_receives
     async def test(job: Job) -> None:
         await job.train(3)
         await job.shows(3, 3)
-        assert [RoundFiles(agent.shm).verdict() for agent in job.agents] == [None, None]
+        assert [RoundFiles(agent.context.shm).verdict() for agent in job.agents] == [None, None]
         for agent in job.agents:
-            for caller in agent.port._callers:
+            for caller in agent.parts.port._callers:
                 caller.cancel()
         await job.train(3)
         await job.shows(6, 0)

@@ -1,0 +1,282 @@
+"""A recovery, as one node sees it. The coordinator orders each step:
+
+1. ``stop`` ends the ranks, and lists the snapshots that they left.
+2. ``adopt_lineup`` takes the node's new place, if nodes have left or joined.
+3. ``open_rendezvous``, ``prepare_files`` and ``launch`` start the next generation.
+4. ``fetch_state`` and ``allow_restore`` complete the state, if the new ranks wait for it.
+
+Orders may repeat or overtake each other, so each step checks whether it still applies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.protocol.report import Source
+from workers.agent.gpu_memory import GpuOccupied
+from workers.agent.parts import AgentParts
+from workers.agent.working_dir import missing
+from workers.checkpoint.catalog import staged_name
+from workers.contract.agent_messages import LaunchOrder, Link
+from workers.contract.orders import Adopt, FetchParts, LaunchRanks, OpenRendezvous, PrepareFiles
+from workers.logs.retention import RetentionSchedule, remove_old
+from workers.policy.actions import DropSnapshots, RestartRank
+from workers.system.background import BackgroundTasks, in_thread
+
+LAUNCH_WAIT_S = 20.0  # for the job's files, and again for its GPUs; then the coordinator repeats it
+NEXT_STORE_DELAY_S = 0.2  # from a launch until we open the next generation's store
+
+
+class GenerationController:
+    """Stops and launches the generations of one node, one at a time."""
+
+    def __init__(self, parts: AgentParts, tasks: BackgroundTasks) -> None:
+        self._parts = parts
+        self._context = parts.context
+        self._launcher = parts.launcher
+        self._ranks = parts.ranks
+        self._snapshots = parts.snapshots
+        self._tasks = tasks
+        self._lock = asyncio.Lock()  # serializes launch, stop and changes of the snapshots
+        self._serves_store = FRAMEWORKS[parts.context.spec.framework].rendezvous_store
+        self._log_retention = RetentionSchedule()
+        self._hosts: tuple[str, ...] = ()  # of the newest launch
+        self._adoption = Adopt((0, 0), (), ())  # the newest such order
+        # The newest generation with a stop order. It must never start again.
+        self.fenced = parts.context.spec.first_generation - 1
+        self.stuck_pids: list[int] = []  # that the last stop could not end
+        self.severed_link: Link | None = None  # for which we ended this generation
+        self.missing_files: tuple[str, ...] | None = None  # of ``success.files``, once checked
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether all ranks have ended, and their snapshots are listed."""
+        return self._is_surveyed and not self._ranks.living
+
+    @property
+    def _is_surveyed(self) -> bool:
+        return self._snapshots.survey.generation >= self._ranks.generation
+
+    @property
+    def _has_processes(self) -> bool:
+        return self._ranks.living or bool(self.stuck_pids)
+
+    def is_current(self, generation: int) -> bool:
+        """Return whether this agent has launched ``generation``, and no order has stopped it."""
+        return generation == self._ranks.generation and generation > self.fenced
+
+    # stop
+
+    async def stop(self, generation: int) -> None:
+        """End all ranks up to ``generation``, and list the snapshots that they left."""
+        storage = self._context.storage
+        if storage.is_local and generation > self.fenced:
+            storage.reading.start()
+        async with self._lock:
+            self.fenced = max(self.fenced, generation)
+            if self._ranks.generation > generation:
+                return
+            if self.is_stopped:
+                self._parts.files.stopped(generation)  # an earlier agent may have left files
+            else:
+                await self._stop_ranks(generation)
+
+    async def _stop_ranks(self, generation: int) -> None:
+        self._snapshots.stop_transfers()
+        self._parts.restore_tester.end()
+        self.stuck_pids = await self._ranks.stop(generation)
+        if self._ranks.all_succeeded:  # the job ends, so later warnings would reach no user
+            await asyncio.to_thread(self._parts.recorder.finish_check, self._ranks.generation)
+        self._parts.files.stopped(generation)  # before the survey makes this node count as stopped
+        if not self.stuck_pids:
+            await self._snapshots.take_survey(self._ranks.generation)
+        self._context.notify_change()
+
+    def stop_for_broken_link(self, link: Link) -> None:
+        """Begin a stop without waiting for it, because the probes of links must go on."""
+        if self._ranks.living and self.severed_link is None:
+            self.severed_link = link
+            self._tasks.start_quietly(self.stop(self._ranks.generation))
+
+    # between generations
+
+    async def survey_earlier_snapshots(self) -> None:
+        """List what an earlier agent has left, if this one has not launched anything yet."""
+        async with self._lock:
+            if not self._is_surveyed and not self._ranks.reports():
+                await self._snapshots.take_survey(self._ranks.generation)
+
+    async def adopt_lineup(self, order: Adopt) -> None:
+        """Take this node's place in the newest lineup that any order has named."""
+        context = self._context
+        if order.stamp > self._adoption.stamp:
+            self._adoption = order
+        # Rank 0 may move to another node, which compares its metrics with these.
+        self._parts.recorder.flush_soon()
+        async with self._lock:
+            places = (*context.spec.nodes, *self._adoption.newcomers)
+            by_index = {place.index: place for place in places}
+            nodes = tuple(by_index[index] for index in self._adoption.lineup)
+            if nodes == context.spec.nodes or self._has_processes:
+                return
+            self._snapshots.fetch.cancel()
+            if order.owns_folder:
+                context.storage.expect_owner()
+            await self._snapshots.staging.clear()
+            context.adopt_lineup(nodes)
+            self._parts.keeper.adopt(nodes)
+            self._snapshots.reset_for_lineup()
+            await self._snapshots.take_survey(self._ranks.generation)
+            context.notify_change()
+
+    async def drop_stale_snapshots(self, order: DropSnapshots) -> None:
+        inheritance = self._snapshots.inheritance
+        async with self._lock:
+            is_stale = inheritance.lineage and inheritance.lineage.generation == order.stale
+            if not is_stale or self._has_processes:
+                return
+            await asyncio.to_thread(inheritance.drop, self._context.training_ranks, order.successor)
+            await self._snapshots.take_survey(self._ranks.generation)
+            # Last, because a status must not show the new lineage with the old survey.
+            inheritance.record(order.successor)
+            self._context.notify_change()
+
+    # launch
+
+    async def open_rendezvous(self, order: OpenRendezvous) -> tuple[str, int, bool, str]:
+        """Return where ranks meet: host, port, whether we serve a store there, and its secret."""
+        network = self._parts.network
+        network.trust_hosts(order.hosts)  # now, because other nodes may launch before this one
+        if self._serves_store:
+            port = await self._launcher.stores.open(order.generation, network.address)
+            return network.address, port, True, self._launcher.stores.secret
+        port = self._ranks.master_port.reserve(order.generation, network.address, 1)[0]
+        return network.address, port, False, ""
+
+    async def prepare_files(self, order: PrepareFiles) -> tuple[str, ...] | None:
+        """Get the script's files ready. Return its arguments to resume; None: call again."""
+        if not await self._reaches_files():
+            return None
+        is_outdated = order.generation <= self.fenced or order.generation < self._ranks.generation
+        if is_outdated or not self._launcher.ready:
+            return None
+        if not self._context.storage.is_local and self._context.spec.restart.resume is None:
+            return ()  # without a shared disk, no other node needs to wait
+        return await self._parts.files.prepare(order, LAUNCH_WAIT_S)
+
+    async def _reaches_files(self) -> bool:
+        if self._ranks.reports():  # a node that has run the job can restart without an object store
+            return await self._parts.setup.reaches_working_dir()
+        return await self._context.storage.reading.passes()
+
+    async def launch(self, order: LaunchRanks) -> None:
+        """Start a generation's ranks. If the node is not ready, the coordinator calls again."""
+        if not self._may_launch(order.launch):
+            return
+        if not await self._wait_for_resources(order.launch):
+            return
+        async with self._lock:
+            if not self._may_launch(order.launch):
+                return
+            if order.secrets:
+                self._parts.environment.use_secrets(order.secrets)
+            self._launch_ranks(order.launch)
+
+    def _may_launch(self, order: LaunchOrder) -> bool:
+        return order.generation > max(self._ranks.generation, self.fenced) and self._launcher.ready
+
+    async def _wait_for_resources(self, order: LaunchOrder) -> bool:
+        """Return whether this node has the job's files, kernels and GPUs."""
+        if not await self._reaches_files():
+            return False
+        if not self._may_launch(order):  # a stop may have come meanwhile
+            return False
+        files_order = PrepareFiles(order.generation, has_state=order.restore.source != Source.NONE)
+        if await self._parts.files.prepare(files_order, LAUNCH_WAIT_S) is None:
+            return False
+        await self._parts.kernels.prepare(order.generation)
+        try:
+            return await self._parts.gpu_memory.released(order.generation, LAUNCH_WAIT_S)
+        except GpuOccupied as error:
+            self._parts.setup.blame_node(str(error))
+            return False
+
+    def _launch_ranks(self, order: LaunchOrder) -> None:
+        if not self.is_stopped:
+            previous = f"generation {self._ranks.generation}"
+            raise RuntimeError(f"generation {order.generation} cannot start before {previous} is stopped")
+        self._hosts = order.hosts or self._hosts
+        self._parts.network.trust_hosts(self._hosts)
+        self._snapshots.prepare_launch(order)
+        self._parts.network.links.connect(order.neighbors)
+        self.missing_files = None
+        self.severed_link = None
+
+        staged = staged_name(order.restore.url) if order.restore.url else None
+        has_rank_zero = 0 in self._context.training_ranks
+        resumed_step = order.restore.step if has_rank_zero else 0
+        self._parts.recorder.check.launched(self._context.spec, order.generation, resumed_step)
+        self._ranks.launch(order, staged)
+
+        self._remove_old_logs(order.generation)
+        if has_rank_zero and self._serves_store:
+            loop = asyncio.get_running_loop()
+            loop.call_later(NEXT_STORE_DELAY_S, self._open_next_store, order.generation + 1)
+        self._context.notify_change()
+
+    def _remove_old_logs(self, generation: int) -> None:
+        ranks = self._context.all_ranks
+        if self._log_retention.take_turn(ranks, self._ranks.printed_bytes):
+            self._tasks.start_quietly(in_thread(remove_old, self._context.home, ranks, generation))
+
+    def _open_next_store(self, generation: int) -> None:
+        """Open a generation's store in advance, so that a recovery need not wait for it."""
+        if self._ranks.generation == generation - 1 and self._launcher.is_alive:
+            address = self._parts.network.address
+            self._tasks.start_quietly(self._launcher.stores.open(generation, address))
+
+    # restore
+
+    def fetch_state(self, order: FetchParts) -> None:
+        launch = self._ranks.order
+        if launch is not None and self.is_current(order.generation):
+            self._snapshots.fetch.start(launch.restore, order.fetches)
+
+    def allow_restore(self, generation: int) -> None:
+        launch = self._ranks.order
+        ranks_wait = self._snapshots.fetch.status is not None
+        if launch is not None and self.is_current(generation) and ranks_wait:
+            self._snapshots.allow_restore(launch)
+            self._ranks.excuse_silence()
+            self._context.notify_change()
+
+    # until the next stop
+
+    async def restart_rank(self, order: RestartRank) -> None:
+        async with self._lock:
+            if self.is_current(order.generation) and self._launcher.ready:
+                self._ranks.restart(order.rank, order.restarts)
+
+    async def free_old_copies(self) -> None:
+        """Remove the snapshots of earlier lineups, once a newer step is safe."""
+        if self._snapshots.redundancy.has_outgrown_restore():
+            async with self._lock:  # a stop must not list what is being removed
+                if self._ranks.living:
+                    await asyncio.to_thread(self._snapshots.drop_other_lineups)
+
+    async def check_success_files(self) -> None:
+        """Set ``missing_files``, once all ranks have succeeded."""
+        setup = self._parts.setup
+        required = self._context.spec.success.files
+        if not required or self.missing_files is not None:
+            return
+        if not self._ranks.all_succeeded or setup.working_dir is None:
+            return
+        generation = self._ranks.generation
+        missing_files = await asyncio.to_thread(missing, setup.working_dir, required)
+        if missing_files and not await setup.reaches_working_dir():
+            return  # an outage may hide them
+        if self._ranks.generation == generation:
+            self.missing_files = missing_files
+            self._context.notify_change()

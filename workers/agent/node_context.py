@@ -1,0 +1,88 @@
+"""What all parts of an agent share. It knows nothing of launcher, ranks or snapshots."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.rank.mask import Mask
+from keepstep.reasons import EventReason
+from workers.agent.storage_probe import StorageProbes
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import NodePlace
+
+NOTED_LAUNCHES = 10  # whose notes each status repeats
+
+RankNote = tuple[int, EventReason, str]  # rank, reason, text
+
+
+class NodeContext:
+    """A node's place in its group, its folders, and its ways to report to the coordinator."""
+
+    def __init__(self, spec: GroupSpec, index: int, mark: str, shm: Path, tmp: Path, home: Path, notify_change: Callable[[], None]) -> None:
+        self.spec = spec  # with the current lineup
+        self.index = index
+        self.mark = mark  # see ``node_mark``
+        self.shm = shm
+        self.shm_files = NodeFiles(shm)
+        self.tmp = tmp
+        self.home = home  # the job's own folder, as this node sees it
+        self.notify_change = notify_change  # for all that the coordinator must learn at once
+        self.storage = StorageProbes(spec, index, notify_change)
+        self.mask = Mask(())
+        self.notes = NodeNotes()
+        self.is_closed = False
+
+    @property
+    def training_ranks(self) -> tuple[int, ...]:
+        """The training ranks of this node in the current lineup."""
+        return self.spec.ranks_on(self.index)
+
+    @property
+    def all_ranks(self) -> tuple[int, ...]:
+        """The training and the serving ranks of this node."""
+        return self.spec.processes_on(self.index)
+
+    def adopt_lineup(self, nodes: tuple[NodePlace, ...]) -> None:
+        self.spec = replace(self.spec, nodes=nodes)
+
+    def close(self) -> None:
+        """Tell all parts to start nothing any more."""
+        self.is_closed = True
+
+
+class NodeNotes:
+    """Collects the notes that the coordinator turns into events. Any thread may add one."""
+
+    def __init__(self) -> None:
+        self._notes: list[RankNote] = []
+        self._counts_at_launch = deque([0], maxlen=NOTED_LAUNCHES)
+
+    def __iter__(self) -> Iterator[RankNote]:
+        return iter(self._notes)
+
+    def add(self, rank: int, reason: EventReason, text: str) -> None:
+        self._notes.append((rank, reason, text))
+
+    def add_once(self, rank: int, reason: EventReason, text: str) -> bool:
+        """Add a note unless it is already there. Return whether it is new."""
+        if (rank, reason, text) in self._notes:
+            return False
+        self.add(rank, reason, text)
+        return True
+
+    def mark_launch(self) -> None:
+        self._counts_at_launch.append(len(self._notes))
+
+    def list_recent(self) -> tuple[tuple[RankNote, ...], int]:
+        """Return the notes for a status, and how many it leaves out.
+
+        Rules ask whether snapshots were ever degraded, so those notes stay.
+        """
+        first = self._counts_at_launch[0]
+        older = self._notes[:first]
+        lasting = dict.fromkeys(note for note in older if note[1] == EventReason.SNAPSHOTS_DEGRADED)
+        return (*lasting, *self._notes[first:]), first - len(lasting)

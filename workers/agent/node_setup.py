@@ -1,0 +1,131 @@
+"""Gets a node ready for its job: working directory, runtime, inputs and a running launcher."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from keepstep.reasons import EventReason
+from workers.agent.folder_watch import FolderWatch
+from workers.agent.isolation import Isolation
+from workers.agent.launcher_client import LauncherClient
+from workers.agent.node_context import NodeContext
+from workers.agent.warm_launchers import warm_launcher_for
+from workers.agent.working_dir import StorageRefused, prepare
+from workers.contract.messages import FailureClass
+from workers.preparation.context import CannotPrepare, ChangedInput, Preparation, UnusableJob
+from workers.preparation.node import prepare_node
+from workers.preparation.runtime import NODE_RUNTIME, Runtime
+from workers.system.background import in_thread
+
+PREPARE_PAUSES_S = (1.0, 4.0)  # between attempts to create the working directory
+
+
+class NodeSetup:
+    """Prepares the node, keeps a launcher running, and knows who is to blame if that fails."""
+
+    def __init__(
+        self, context: NodeContext, isolation: Isolation, preparation: Preparation, folders: FolderWatch, launcher: LauncherClient
+    ) -> None:
+        self._context = context
+        self._cgroups = isolation.cgroups
+        self._preparation = preparation
+        self._folders = folders
+        self._launcher = launcher
+        self.working_dir: Path | None = None  # once the first launcher has started
+        self.problem = isolation.problem
+        self._problem_kind = _classify_problem(isolation)
+        self.input_changed = False  # ``problem`` is a ChangedInput
+        self.storage_refused = False  # ``problem`` is a StorageRefused
+
+    @property
+    def problem_kind(self) -> FailureClass:
+        """The class of ``problem``, or of the launcher's."""
+        if self._launcher.problem and self._launcher.job_is_at_fault:
+            return FailureClass.USER
+        return self._problem_kind
+
+    async def run(self) -> None:
+        """Prepare the node and start the launcher, or set ``problem``."""
+        if not self.problem:
+            await self._prepare_with_retries()
+        self._context.notify_change()
+
+    async def _prepare_with_retries(self) -> None:
+        """Try several times, because errors of disks, storage and package indexes may pass."""
+        storage = self._context.storage
+        for pause_s in (*PREPARE_PAUSES_S, None):
+            if storage.expects_owner:
+                await storage.reading.wait_until_passed()
+            try:
+                await self._prepare_once()
+                return
+            except Exception as error:  # storage libraries raise many types
+                if isinstance(error, UnusableJob) or pause_s is None:
+                    self._record_failure(error)
+                    return
+            await asyncio.sleep(pause_s)
+
+    async def _prepare_once(self) -> None:
+        spec = self._context.spec
+        self._folders.create()
+        working_dir = await in_thread(prepare, spec.storage_url, spec.job_id, spec.bundle_url, spec.outputs.values())
+        runtime = await self._build_runtime(working_dir) if spec.prepares else NODE_RUNTIME
+        warm = warm_launcher_for(self._context.spec, runtime, self._cgroups)
+        self._launcher.use_runtime(runtime, warm)
+        self._folders.create()  # again, because the build may have taken long
+        self._folders.hold()
+        self._launcher.start(working_dir)
+        self.working_dir = working_dir
+
+    async def _build_runtime(self, working_dir: Path) -> Runtime:
+        """Build the job's runtime, and get its inputs."""
+        context = self._context
+        preparation = self._preparation
+        preparation.use_working_dir(working_dir)
+        is_first = context.index == context.spec.lineup[0]
+        runtime = await in_thread(prepare_node, preparation, is_first)
+        for text in preparation.changed_inputs.values():
+            context.notes.add(0, EventReason.SETTINGS_CHANGED, text)
+        if preparation.package_conflicts:
+            context.notes.add(0, EventReason.PACKAGE_CONFLICT, preparation.package_conflicts)
+        return runtime
+
+    def _record_failure(self, error: Exception) -> None:
+        self.input_changed = isinstance(error, ChangedInput)
+        self.storage_refused = isinstance(error, StorageRefused)
+        is_user_error = isinstance(error, UnusableJob)
+        self._problem_kind = FailureClass.USER if is_user_error else FailureClass.INFRASTRUCTURE
+        is_explained = isinstance(error, CannotPrepare)
+        self.problem = str(error) if is_explained else f"{type(error).__name__}: {error}"
+
+    def blame_node(self, problem: str) -> None:
+        """Report that a fault of this node keeps ranks from starting."""
+        self._problem_kind = FailureClass.INFRASTRUCTURE
+        self._launcher.give_up(problem)
+
+    async def replace_exited_launcher(self) -> None:
+        if self.working_dir is None or self._context.is_closed:
+            return
+        if self._launcher.is_alive or self._launcher.problem:
+            return
+        if not await self.reaches_working_dir() or self._context.is_closed:
+            return
+        try:
+            self._folders.create()
+            self._launcher.start(self.working_dir)
+        except OSError as error:
+            self._launcher.give_up(f"cannot start its launcher: {error}")
+
+    async def reaches_working_dir(self) -> bool:
+        """Return whether the working directory is usable. With an object store, it is local."""
+        storage = self._context.storage
+        return not storage.is_local or await storage.reading.passes()
+
+
+def _classify_problem(isolation: Isolation) -> FailureClass:
+    if isolation.is_transient:
+        return FailureClass.INFRASTRUCTURE
+    if isolation.problem:
+        return FailureClass.USER  # the node may be fine for other projects
+    return FailureClass.UNKNOWN

@@ -1,0 +1,196 @@
+"""Opens the parts of an agent, and closes them. Each part gets only the others that it uses."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from keepstep.reasons import EventReason
+from workers.agent.compiled_kernels import CompiledKernels
+from workers.agent.coordinator_state import StateKeeper
+from workers.agent.execs import Execs
+from workers.agent.folder_watch import FolderWatch
+from workers.agent.gpu_memory import GpuMemory
+from workers.agent.inheritance import Inheritance
+from workers.agent.isolation import isolate
+from workers.agent.job_environment import JobEnvironment
+from workers.agent.job_files import JobFiles
+from workers.agent.launcher_client import LauncherClient
+from workers.agent.network_interface import addresses_of, interface_of
+from workers.agent.node_context import NodeContext
+from workers.agent.node_setup import NodeSetup
+from workers.agent.node_snapshots import NodeSnapshots
+from workers.agent.peer_network import PeerNetwork
+from workers.agent.profiling import Profiling
+from workers.agent.rank_environment import node_environment
+from workers.agent.ranks import LOG_FLUSH_S, RankProcesses, open_ranks
+from workers.agent.ray_settings import copy_parent_settings
+from workers.agent.redundancy import Redundancy
+from workers.agent.restore_tester import RestoreTester
+from workers.agent.working_dir import home_of
+from workers.checkpoint.catalog import clear_staged
+from workers.contract.agent_messages import Lineage
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import NodePlace
+from workers.contract.secrets import Secrets
+from workers.metrics.recorder import MetricRecorder
+from workers.preparation.context import Preparation
+from workers.state.inbox import Inbox
+from workers.state.port import Port
+from workers.system.processes import MARK, SHM, container_temporary_folder, end_group, node_mark, remove_folders, temporary_folder
+from workers.system.unix_users import own
+
+
+@dataclass(frozen=True)
+class AgentParts:
+    """Everything that an agent manages on its node."""
+
+    context: NodeContext
+    keeper: StateKeeper
+    # Processes
+    preparation: Preparation
+    setup: NodeSetup
+    environment: JobEnvironment
+    launcher: LauncherClient
+    ranks: RankProcesses
+    gpu_memory: GpuMemory
+    execs: Execs
+    profiling: Profiling
+    # Training state
+    snapshots: NodeSnapshots
+    restore_tester: RestoreTester
+    # Files
+    folders: FolderWatch
+    files: JobFiles
+    kernels: CompiledKernels
+    recorder: MetricRecorder
+    # Other nodes
+    network: PeerNetwork
+    port: Port
+
+    async def close(self, keep_snapshots: bool) -> list[int]:
+        """Close all parts, and return the pids that did not end. It is safe to repeat."""
+        for close_part in (
+            self.context.close,
+            self.network.close,
+            self.snapshots.close,
+            self.execs.close,
+            self.restore_tester.end,
+            self.context.storage.close,
+            self.launcher.close,
+            self.ranks.close,
+            self.preparation.close,
+            self.recorder.close,
+            self.files.close,
+            self.kernels.close,
+            self.gpu_memory.close,
+            self.folders.close,
+        ):
+            close_part()
+        survivors = self.launcher.survivors
+        # Before we wait for storage, because this process may be killed at any moment.
+        node_key = f"{self.context.spec.key}.{self.context.index}"
+        await asyncio.to_thread(remove_folders, node_key, keep_snapshots)
+        await asyncio.to_thread(self.ranks.settle)
+        await self.files.settle(LOG_FLUSH_S)
+        await asyncio.to_thread(self.recorder.settle)
+        return survivors
+
+
+def open_parts(
+    spec: GroupSpec, place: NodePlace, address: str, adopts: bool, secrets: Secrets, owner: str, notify_change: Callable[[], None]
+) -> AgentParts:
+    """Take over this node for a job. ``Agent`` explains the arguments."""
+    loop = asyncio.get_running_loop()
+    notify_from_thread = functools.partial(loop.call_soon_threadsafe, notify_change)
+    addresses = addresses_of(address)
+    mark = node_mark(spec.key, place.index, owner)
+
+    # Become the job's Unix user. The node's folders depend on it.
+    if adopts:
+        copy_parent_settings()
+    isolation = isolate(spec, mark)
+    context = _make_context(spec, place.index, mark, notify_change)
+    if isolation.warning:
+        context.notes.add(0, EventReason.MEMORY_NOT_LIMITED, isolation.warning)
+
+    # End the processes of an earlier agent, and take over its state.
+    end_group(f"{spec.key}.{place.index}")
+    inheritance = Inheritance(context.shm, place.name)
+    may_inherit = place.index in spec.positions and not isolation.problem
+    inherited = inheritance.take_over(spec) if may_inherit else None
+    clear_staged(context.shm)
+    keeper = StateKeeper(context.shm, isolation.key)
+    context.adopt_lineup(keeper.kept.nodes or spec.nodes)
+    keeper.adopt(context.spec.nodes)
+
+    # Get ready to run processes.
+    environment = JobEnvironment(context, interface_of(address))
+    environment.use_secrets(secrets)
+    launcher = LauncherClient(context, environment)
+    ranks = open_ranks(context, environment, launcher)
+    # A container ends its own orphans, and its engine must live to remove it.
+    if adopts and not spec.in_container:
+        launcher.adopt_orphans()
+    variables = node_environment(os.environ) | {MARK: mark, "TMPDIR": str(context.tmp)}
+    preparation = Preparation(spec, place.label, context.tmp, variables, environment.secrets.values, notify_from_thread)
+
+    # Copy metrics, logs and files to storage.
+    recorder = _start_recorder(context, inherited)
+    files = JobFiles(context, environment, ranks, preparation.find_parent_url)
+    files.start()
+    folders = FolderWatch(context, launcher, ranks, place.label)
+
+    # Listen for the other nodes.
+    inbox = Inbox(context.shm)
+    port = Port(address, inbox.receive)
+    redundancy = Redundancy(context, ranks, inbox, notify_from_thread)
+    snapshots = NodeSnapshots(context, inheritance, inbox, redundancy)
+    snapshots.serve_peers(port)
+
+    return AgentParts(
+        context=context,
+        keeper=keeper,
+        preparation=preparation,
+        setup=NodeSetup(context, isolation, preparation, folders, launcher),
+        environment=environment,
+        launcher=launcher,
+        ranks=ranks,
+        gpu_memory=GpuMemory(context, launcher, ranks),
+        execs=Execs(context.mask, environment, launcher),
+        profiling=Profiling(context, ranks),
+        snapshots=snapshots,
+        restore_tester=RestoreTester(context.shm),
+        folders=folders,
+        files=files,
+        kernels=CompiledKernels(context, ranks),
+        recorder=recorder,
+        network=PeerNetwork(context, address, addresses, folders.create),
+        port=port,
+    )
+
+
+def _make_context(spec: GroupSpec, index: int, mark: str, notify_change: Callable[[], None]) -> NodeContext:
+    tmp = temporary_folder(mark)
+    # With a Unix user, the engine of a warm container would die with the attempt's cgroup.
+    if spec.warm and spec.in_container and own(SHM) == SHM:
+        tmp = container_temporary_folder(mark)
+    home = home_of(spec.storage_url, spec.job_id)
+    return NodeContext(spec, index, mark, own(SHM) / mark, tmp, home, notify_change)
+
+
+def _start_recorder(context: NodeContext, inherited: Lineage | None) -> MetricRecorder:
+    """Store the metrics that a lost attempt has left here, then record those of this attempt."""
+
+    def make_recorder(attempt: int) -> MetricRecorder:
+        return MetricRecorder(context.shm, context.spec.storage_url, attempt, context.mask.text, context.storage.require_mounted)
+
+    if inherited:
+        lost_attempt, _ = inherited.generation
+        make_recorder(lost_attempt).drain()
+    recorder = make_recorder(context.spec.attempt)
+    recorder.start()
+    return recorder

@@ -1,0 +1,36 @@
+"""A node's contact with the job's other nodes."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+
+from keepstep.rank.strangers import TRUSTED_NETWORKS, trust
+from workers.agent.links import Links
+from workers.agent.node_context import NodeContext
+
+
+class PeerNetwork:
+    """Knows this node's addresses, the hosts that may connect, and the links to its neighbors."""
+
+    def __init__(self, context: NodeContext, address: str, addresses: tuple[str, ...], create_folders: Callable[[], None]) -> None:
+        self._shm = context.shm
+        self._create_folders = create_folders
+        self._trusted_hosts: Sequence[str] = ()
+        self.address = address  # the one that Ray knows
+        self.addresses = addresses  # from which this machine may connect to others
+        self.links = Links(context.spec.timeouts.network_s)
+
+    def trust_hosts(self, hosts: Sequence[str]) -> None:
+        """Let the job's other machines connect. Listing this one would admit all its users."""
+        self._create_folders()
+        others = (host for host in hosts if host not in self.addresses)
+        trust(self._shm, others, os.environ.get(TRUSTED_NETWORKS, ""))
+        self._trusted_hosts = hosts
+
+    def recreate_files(self) -> None:
+        """Bring back the node's folders and the list of trusted hosts after a cleaning."""
+        self.trust_hosts(self._trusted_hosts)
+
+    def close(self) -> None:
+        self.links.connect(())

@@ -1,0 +1,121 @@
+"""The status of an agent: what it contains, and when the coordinator gets a new one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable
+
+from workers.agent.generations import GenerationController
+from workers.agent.parts import AgentParts
+from workers.contract.agent_messages import AgentStatus
+
+
+class StatusChanges:
+    """Counts the changes of the status, and wakes the coordinator's poll and the supervisor."""
+
+    def __init__(self, wake_supervisor: asyncio.Event) -> None:
+        self.version = 1
+        self._wake_supervisor = wake_supervisor
+        self._wake_poll = asyncio.Event()
+        self._pending_answers = 0  # of running orders that answer with the status
+        self._answered_version = 0  # in the last such answer
+
+    def notify(self) -> None:
+        self.version += 1
+        self._wake_poll.set()
+        self._wake_supervisor.set()
+
+    async def wait_for_change(self, version: int, limit_s: float) -> None:
+        """Wait at most ``limit_s`` for a change after ``version`` that no answer reports."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(limit_s):
+                while self._pending_answers or self.version <= max(version, self._answered_version):
+                    self._wake_poll.clear()
+                    await self._wake_poll.wait()
+
+    async def answer_instead_of_poll(self, work: Awaitable[AgentStatus]) -> AgentStatus:
+        """Let an order's answer report the changes. If it is lost, the next heartbeat does."""
+        self._pending_answers += 1
+        try:
+            status = await work
+            self._answered_version = status.version
+            return status
+        finally:
+            self._pending_answers -= 1
+            self._wake_poll.set()
+
+
+def read_progress(parts: AgentParts, only_urgent: bool = False) -> None:
+    """Read status pages, then pins: if we see a rank past a step, we must see its pin too."""
+    with contextlib.suppress(OSError, ValueError):  # a page is being replaced; the next read works
+        parts.ranks.read_boards(only_urgent)
+    if parts.snapshots.survey.read_pins():
+        parts.context.notify_change()
+
+
+def collect_status(parts: AgentParts, generations: GenerationController, changes: StatusChanges, incarnation: str) -> AgentStatus:
+    """Return the node's status with the ranks' newest progress. Secrets are masked."""
+    context = parts.context
+    ranks = parts.ranks
+    snapshots = parts.snapshots
+    survey = snapshots.survey
+    stopped = generations.is_stopped
+    if ranks.living:
+        read_progress(parts)
+    notes, notes_left_out = context.notes.list_recent()
+    status = AgentStatus(
+        index=context.index,
+        incarnation=incarnation,
+        version=changes.version,
+        ready=parts.launcher.ready,
+        problem=parts.setup.problem or parts.launcher.problem,
+        problem_kind=parts.setup.problem_kind,
+        error=parts.launcher.error,
+        generation=ranks.generation,
+        stopped=stopped,
+        ranks=snapshots.redundancy.reports(),
+        holdings=survey.held,
+        staged=dict(snapshots.staging.answers),
+        pinned=dict(survey.pinned),
+        metrics=ranks.metrics(),
+        stuck=tuple(generations.stuck_pids),
+        at=time.time(),
+        silent=ranks.silent(),
+        idle=ranks.idle(),
+        quiet=ranks.quiet(),
+        missing_files=generations.missing_files,
+        copying=parts.files.copying,
+        retries_files=parts.files.is_retrying,
+        storage=context.storage.status,
+        doubtful_checkpoint=parts.files.doubtful_checkpoint,
+        stacks_of=ranks.evidence.asked_at,
+        stacks=ranks.evidence.stacks,
+        notes=notes,
+        notes_left_out=notes_left_out,
+        jumps=tuple(parts.recorder.check.warnings),
+        rise=parts.recorder.rise,
+        copies=survey.copies,
+        parity=survey.parity,
+        sketches=survey.sketches,
+        copy=snapshots.redundancy.copy_status(),
+        lineage=snapshots.inheritance.lineage,
+        verdict=ranks.verdict(),
+        replicas=survey.read_replicas(),
+        replica_samples=survey.samples.digests if stopped else (),
+        separates_replicas=ranks.separates_replicas,
+        fetch=snapshots.fetch.status,
+        saving=snapshots.shares.progress,
+        fenced=generations.fenced,
+        lineup=context.spec.lineup_hash if stopped else None,
+        inbox=parts.port.address,
+        broken_links=parts.network.links.broken(),
+        network_s=parts.network.links.limit_s,
+        severed=generations.severed_link,
+        addresses=parts.network.addresses,
+        preparing=parts.preparation.doing,
+        input_changed=parts.setup.input_changed,
+        storage_refused=parts.setup.storage_refused,
+    )
+    return context.mask.message(status)
