@@ -77,7 +77,7 @@ class Run:
         stop, stage = self._session.stop, self._session.stage
         is_delayed = stage.epoch_ends.delays_stop() and not stop.seen  # a script that has seen it may leave only between epochs
         is_delayed = is_delayed or (self._session.snapshots.is_repeating and not stop.seen)
-        return not is_delayed and stop.requested and not stage.window_steps and stop.is_due(stage.job_steps)
+        return not is_delayed and stop.requested and not stage.window.steps and stop.is_due(stage.job_steps)
 
     @property
     def force_fp32(self) -> bool:

@@ -51,7 +51,7 @@ class TrialRun(Run):
             self._log_fingerprints(step, metrics)
         if step >= self._trial.last_step:
             raise SystemExit(0)  # the rest of the script might publish a model that is barely trained
-        if self._pause_after is not None and step >= self._pause_after and not stage.window_steps:
+        if self._pause_after is not None and step >= self._pause_after and not stage.window.steps:
             self._wait_for_signal()
 
     def _log_fingerprints(self, step: int, metrics: dict[str, Any]) -> None:

@@ -149,7 +149,7 @@ def open_stages() -> Stages:
         session.end_stage()
         return session.stages
     environment = read_environment()
-    return Stages(environment, _read_status(environment).started_at, None, lambda *_: None)
+    return Stages.take_over_or_exit(environment, _read_status(environment).started_at, None, lambda *_: None)
 
 
 def _is_state_due() -> bool:

@@ -32,7 +32,8 @@ from keepstep.snapshot.tree import CAPTURE_ERRORS, StateError, StateUnavailable
 from keepstep.stages.handover import release
 from keepstep.stages.hyperparameters import Hyperparameters
 from keepstep.stages.sequence import Stages
-from keepstep.stages.stage import LONGEST_WINDOW, Stage
+from keepstep.stages.stage import Stage
+from keepstep.stages.window_watch import LONGEST_WINDOW
 
 END_NOT_SAVED = "KeepStep cannot save the trainer's last step {step} ({error}). A restart repeats the steps since its newest snapshot"
 
@@ -45,7 +46,8 @@ class Session:
         self.environment, self.framework = environment, framework
         self.reporter = reporter = Reporter(environment)
         self.warn = reporter.warn
-        self.stages = Stages(environment, reporter.earlier.started_at if reporter.earlier else 0.0, framework.store, self.warn)
+        started_at = reporter.earlier.started_at if reporter.earlier else 0.0
+        self.stages = Stages.take_over_or_exit(environment, started_at, framework.store, self.warn)
         self.agreement = Agreement(framework.store, place.rank, place.world_size, f"{environment.store_secret}/{place.generation}")
         self.stop = Stop(self.agreement, is_alone=place.world_size == 1 or framework.store is None)
         self.is_unasked = False  # a trainer's callback has started it, and the script has not called keepstep.start

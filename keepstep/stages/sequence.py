@@ -77,22 +77,18 @@ def read_pending_keys(environment: RankConfig) -> list[StageKey]:
         return []
     handover = read_handover(environment.shm, environment.place.rank, environment.place.generation)
     if handover is None or handover.restored is None:
-        return Stages(environment, 0.0, None, lambda *_: None).read_keys()
+        return Stages.take_over_or_exit(environment, 0.0, None, lambda *_: None).read_keys()
     return [StageKey(*fields) for index, (fields, _) in enumerate(handover.restored) if index not in handover.used]
 
 
 class Stages:
-    """``started_at`` tells this start of the rank from others. Raises StateError if an earlier stage broke off, and SystemExit if it was
-    stopped. ``store`` is the adapter's, and ``warn`` is ``Reporter.warn``."""
+    """The sequence of a rank's trainings, which may span several processes.
 
-    def __init__(self, environment: RankConfig, started_at: float, store: Any, warn: Callable[[EventReason, str, str], None]) -> None:
+    ``store`` is the adapter's, and ``warn`` is ``Reporter.warn``."""
+
+    def __init__(self, environment: RankConfig, handover: Handover, store: Any, warn: Callable[[EventReason, str, str], None]) -> None:
         self._environment, self._store, self._warn = environment, store, warn
-        shm, place = environment.shm, environment.place
-        earlier = read_handover(shm, place.rank, place.generation) if shm else None
-        self._handover = earlier if earlier and earlier.started_at == started_at else Handover(place.generation, started_at)
-        if self._handover.outcome == Outcome.OPEN:
-            raise StateError(BROKEN_OFF)
-        self._leave_if_stopped()
+        self._handover = handover
         self._restored: Restored | None = None  # read early, for ``expected_steps``
         self._all: list[SavedStage] = []  # the current one has no state here
         self._current = 0
@@ -101,6 +97,25 @@ class Stages:
         self.caller = Caller(StageKey(""), "", frozenset())
         self.upcoming = Hyperparameters()  # of the next stage; its trainer sets them
         self.is_automatic = False  # the current stage; see ``Hyperparameters``
+
+    @classmethod
+    def take_over_or_exit(
+        cls, environment: RankConfig, started_at: float, store: Any, warn: Callable[[EventReason, str, str], None]
+    ) -> Stages:
+        """Continue where this rank's previous process has left off, if there was one.
+
+        ``started_at`` tells this start of the rank from others.
+        Raises StateError if an earlier stage broke off, and SystemExit if it was stopped."""
+        shm = environment.shm
+        place = environment.place
+        handover = read_handover(shm, place.rank, place.generation) if shm else None
+        if handover is None or handover.started_at != started_at:
+            handover = Handover(place.generation, started_at)
+        if handover.outcome == Outcome.OPEN:
+            raise StateError(BROKEN_OFF)
+        stages = cls(environment, handover, store, warn)
+        stages._leave_if_stopped()
+        return stages
 
     @property
     def job_steps(self) -> int:

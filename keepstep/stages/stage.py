@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from functools import partial
 from types import MethodType
-from typing import Any
+from typing import Any, Protocol
 
 from keepstep.frameworks.base import Adapter, StepListener
 from keepstep.frameworks.in_place import Originals
@@ -24,14 +24,10 @@ from keepstep.snapshot.structure import CHANGED, differences
 from keepstep.stages.saved import HYPERPARAMETERS, SOURCE_FOLDERS, SavedStage
 from keepstep.stages.sequence import Stages
 from keepstep.stages.weights_watch import WeightsWatch
+from keepstep.stages.window_watch import WindowWatch
 from keepstep.unsaved.watch import Watch
 
-LONGEST_WINDOW = 1024  # steps that we expect at most in an accumulation window
 OPEN_WINDOW = "open_window"  # name of the attached state
-NEVER_CLOSES = (
-    f"The last {LONGEST_WINDOW} calls of run.step came inside an accumulation window, whose gradients KeepStep cannot save. "
-    "So none of these steps is saved. Call run.step right after the update"
-)
 WINDOW_LOST = (
     "The earlier training ended inside an accumulation window, whose gradients KeepStep could not save. The next update lacks them. "
     "To extend a job exactly, let it end right after an update"
@@ -47,6 +43,12 @@ EMPTY_PASS = (
 )
 
 
+class StepHook(Protocol):
+    """A watcher that a stage calls after each step."""
+
+    def step_finished(self) -> None: ...
+
+
 class Stage:
     """One training, from before its ``run.restore`` to its end. ``job_steps`` counts the finished steps of all stages.
 
@@ -54,7 +56,7 @@ class Stage:
 
     def __init__(self, framework: Adapter, stages: Stages, reporter: Reporter, job_steps: int) -> None:
         self._framework, self._stages, self._warn = framework, stages, reporter.warn
-        self.window_steps = 0  # of an open accumulation window that cannot be saved
+        self._warn_unsaved = partial(self._warn, EventReason.STATE_NOT_SAVED)
         self.job_steps = job_steps
         self.steps_elsewhere: int | None = None  # of the other stages; None until this one begins
         self.stepped = False  # in this process
@@ -73,8 +75,10 @@ class Stage:
         self.settings = Settings({})
         self.weights = WeightsWatch({})
         self.watch: Watch | None = None
-        self.feeds = Feeds(partial(self._warn, EventReason.STATE_NOT_SAVED))
+        self.feeds = Feeds(self._warn_unsaved)
         self.epoch_ends = EpochEnds({}, 1)
+        self.window = WindowWatch(framework, {}, self._warn_unsaved)
+        self._hooks = self._list_hooks()
 
     @property
     def steps(self) -> int:
@@ -84,7 +88,7 @@ class Stage:
     @property
     def delays_snapshot(self) -> bool:
         """Whether a restart from the newest step would not be exact."""
-        return self.epoch_ends.is_now or self.window_steps > 0
+        return self.epoch_ends.is_now or self.window.steps > 0
 
     @property
     def restored(self) -> bool:
@@ -123,6 +127,7 @@ class Stage:
             self._stages.warn_if_doubtful(saved, self.settings.changed_names or self.settings.redrawn_names)
         self._parts, self.elastic = parts, elastic and self._stages.others_are_elastic
         self._structure = self._framework.structure(parts)
+        self.window = WindowWatch(self._framework, parts, self._warn_unsaved)
         self._find_listeners()
         if self.feeds.by_name:
             self.feeds.resume(self.attach(PREFETCHING, self.feeds.state) or {})
@@ -130,8 +135,9 @@ class Stage:
 
     def watch_script(self, world_size: int) -> None:
         """Look out for state that is not saved, and for the ends of epochs."""
-        self.watch = Watch(self._framework, partial(self._warn, EventReason.STATE_NOT_SAVED), self.steps, self._in_place)
+        self.watch = Watch(self._framework, self._warn_unsaved, self.steps, self._in_place)
         self.epoch_ends = EpochEnds(self.parts, world_size)
+        self._hooks = self._list_hooks()
 
     def _adapt_to_script(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Give the restored parts the settings that the user has changed, and fetch the best model from an earlier folder."""
@@ -156,6 +162,14 @@ class Stage:
         methods = ("step_finished", "changed_since_step")  # not hasattr: Flax's Rngs has an attribute for every name
         self._listeners = [part for part in known if all(isinstance(getattr(part, name, None), MethodType) for name in methods)]
         self.weights = WeightsWatch(self._parts or {})
+        self._hooks = self._list_hooks()
+
+    def _list_hooks(self) -> list[StepHook]:
+        """Return the watchers in the order of their calls. List them again after replacing one."""
+        hooks: list[StepHook] = [*self._listeners, self.weights, self.epoch_ends, self.window]
+        if self.watch:
+            hooks.append(self.watch)
+        return hooks
 
     # -- steps
 
@@ -170,7 +184,7 @@ class Stage:
 
     def first_step(self) -> None:
         if OPEN_WINDOW in self._restored_attached:
-            self._warn(EventReason.STATE_NOT_SAVED, OPEN_WINDOW, WINDOW_LOST)
+            self._warn_unsaved(OPEN_WINDOW, WINDOW_LOST)
         self.stepped, self._restored_attached = True, {}
         self._stages.first_step()
         with restrict_pickle(SOURCES.is_imported):  # schedulers load their states again
@@ -182,6 +196,7 @@ class Stage:
         """Warn about loops that a restart gets wrong. Call it before the first ``count_step``."""
         if self.watch is None or self.watch.owners is not None:  # a callback counts a step only after the end of its epoch
             self.epoch_ends = EpochEnds({}, 1)
+            self._hooks = self._list_hooks()
             return
         try:
             loops = find_step_loops(find_calls(), self.parts.values(), self._stages.caller.loops)
@@ -212,17 +227,8 @@ class Stage:
                 self._framework.begin(self._parts)
                 self.settings.follow(self._parts)
                 self._find_listeners()
-        for part in self._listeners:
-            part.step_finished()
-        self.weights.step_finished()
-        self.epoch_ends.step_finished()
-        self.window_steps = self.window_steps + 1 if self._parts and self._framework.hides_gradients(self._parts) else 0
-        if self.window_steps == LONGEST_WINDOW:
-            self._warn(EventReason.STATE_NOT_SAVED, "window", NEVER_CLOSES)
-        for text in self._framework.lost_changes():
-            self._warn(EventReason.STATE_NOT_SAVED, text, text)
-        if self.watch:
-            self.watch.step_finished(self.steps)
+        for hook in self._hooks:
+            hook.step_finished()
 
     def next_step_has_begun(self) -> bool:
         """Whether a batch was taken or an optimizer has stepped since the last ``run.step``."""
@@ -235,7 +241,7 @@ class Stage:
         assert self._parts is not None
         shared, own = self._framework.capture(self._parts)
         own.elastic, own.attached = self.elastic, {name: state() for name, state in self.attached.items()}
-        own.attached |= {OPEN_WINDOW: True} if self.window_steps else {}
+        own.attached |= {OPEN_WINDOW: True} if self.window.steps else {}
         own.replaced = self._originals.replaced(self._parts)
         return shared, own
 

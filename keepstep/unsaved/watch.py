@@ -33,6 +33,7 @@ class Watch:
     def __init__(self, framework: Adapter, warn: Callable[[str, str], None], step: int, in_place: Collection[str] = ()) -> None:
         self._framework, self._warn, self._start, self._in_place = framework, warn, step, in_place
         self.owners: list[Any] | None = None  # objects whose attributes a callback of ours saves; None in a plain loop
+        self._step = step  # the newest finished one
         self._script = Script()
         self._marks: dict[str, Mark] = {}
         self._looked, self._looked_at, self._next = 0, 0.0, 0
@@ -41,12 +42,13 @@ class Watch:
         self._new_optimizer, self._extra_looks = False, EXTRA_LOOKS
         self._warned: set[str] = set()
 
-    def step_finished(self, step: int) -> None:
-        if step == self._start + 1:  # its optimizers include those of a loop before this stage
+    def step_finished(self) -> None:
+        self._step += 1
+        if self._step == self._start + 1:  # its optimizers include those of a loop before this stage
             return
         for optimizer in self._framework.stepped_optimizers():
             if optimizer not in self._optimizers:
-                self._optimizers[optimizer] = step
+                self._optimizers[optimizer] = self._step
                 if self._extra_looks and not self._new_optimizer:
                     self._new_optimizer, self._extra_looks = True, self._extra_looks - 1
 

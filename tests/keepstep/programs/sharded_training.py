@@ -85,7 +85,7 @@ def step_and_fail(run, step=keepstep.run.Run.step, **values):
     time.sleep(0.25 * any(option.startswith("term:") for option in options))
     step(run, **values)
     print(f"\nstep={run.job_steps} {float(values['loss'].detach())}", flush=True)
-    if "background" in options and run._session.snapshots.writer and not run._session.stage.window_steps:
+    if "background" in options and run._session.snapshots.writer and not run._session.stage.window.steps:
         assert run._session.snapshots.background.flight, run._session.snapshots.background.problem
     if f"kill:{run.job_steps}" in options:
         run._session.snapshots.land()

@@ -1,0 +1,35 @@
+"""Follows the gradient accumulation of an engine whose gradients KeepStep cannot save."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from keepstep.frameworks.base import Adapter
+
+LONGEST_WINDOW = 1024  # steps that we expect at most in an accumulation window
+NEVER_CLOSES = (
+    f"The last {LONGEST_WINDOW} calls of run.step came inside an accumulation window, "
+    "whose gradients KeepStep cannot save. "
+    "So none of these steps is saved. Call run.step right after the update"
+)
+
+
+class WindowWatch:
+    """Counts the ``steps`` of an open window, and warns about what the engine does not save.
+
+    ``parts`` is the stage's own dict, which changes in place. ``warn`` takes a key and a text."""
+
+    def __init__(self, framework: Adapter, parts: dict[str, Any], warn: Callable[[str, str], None]) -> None:
+        self._framework = framework
+        self._parts = parts
+        self._warn = warn
+        self.steps = 0
+
+    def step_finished(self) -> None:
+        is_open = self._parts and self._framework.hides_gradients(self._parts)
+        self.steps = self.steps + 1 if is_open else 0
+        if self.steps == LONGEST_WINDOW:
+            self._warn("window", NEVER_CLOSES)
+        for text in self._framework.lost_changes():
+            self._warn(text, text)
