@@ -38,7 +38,7 @@ from workers.contract.secrets import Secrets
 from workers.coordinator import actor, agents, checkpoint_listing
 from workers.coordinator.arguments import cut
 from workers.policy.actions import AllowRestore, StopRanks
-from workers.policy.group import Found
+from workers.policy.saved_group import Found
 from workers.system import clock
 
 PER_NODE = 8
@@ -252,7 +252,7 @@ class Job:
         deadline = self.now() + 20
         while not holds():
             if self.now() > deadline:
-                raise TimeoutError(f"the group is stuck in {self.coordinator.group.stage}: {self.coordinator.group.message}")
+                raise TimeoutError(f"the group is stuck in {self.coordinator.group.stage}: {self.coordinator.group.result.message}")
             await asyncio.sleep(0.01)
 
     async def train(self, seconds: float) -> Cost:
@@ -271,7 +271,7 @@ class Job:
     async def resume(self) -> Cost:
         """Return the cost from the end of ``restart`` to the first new step."""
         self.count()
-        await self.until(lambda: self.coordinator.group.training)
+        await self.until(lambda: self.coordinator.group.generation.training)
         return self.cost()
 
 
@@ -302,7 +302,7 @@ async def _training(nodes: int, machine: Machine) -> AsyncIterator[Job]:
         ):
             job.lead()
             try:
-                await job.until(lambda: job.coordinator.group.training)
+                await job.until(lambda: job.coordinator.group.generation.training)
                 yield job
             finally:
                 job.kill()

@@ -66,7 +66,7 @@ class Pace:
     ranks: int = 0
     opened_at: float = 0.0  # of the counted timesheet; a coordinator that finds no saved state opens a new one
     behind: Behind | None = None
-    counted_step: int | None = None  # for a script that reports no steps; see ``workers.policy.group.Group``
+    counted_step: int | None = None  # for a script that reports no steps; see ``workers.policy.group_state.StepProgress``
 
     @property
     def steps_per_second(self) -> float | None:

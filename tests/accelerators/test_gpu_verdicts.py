@@ -15,7 +15,7 @@ from keepstep.accelerators.error_texts import ErrorText, Fault
 from keepstep.accelerators.vendors import VENDORS
 from keepstep.frameworks.registry import ABORTED_BY_JAX
 from keepstep.protocol.report import ErrorReport
-from tests.workers.make import NOW, PEER_GONE, ended, error, group, look, rank, spec, status
+from tests.workers.make import NOW, PEER_GONE, change_group, ended, error, group, look, rank, spec, status
 from workers.contract.messages import FollowUp, Outcome, RankReport
 from workers.logs.last_words import LastWords
 from workers.policy.gpu_faults import MEANINGS
@@ -158,10 +158,10 @@ def test_a_line_that_the_rank_survived_does_not_count(failed_s: float, step_s: f
 def test_a_job_leaves_a_node_that_stays_broken(apart_s: float, draining: bool, failures: int | None) -> None:
     after = group(Stage.TRAINING, given=spec(), started_at=NOW - 100).with_roster(draining=frozenset({1} if draining else ()))
     for count in range(failures or 4):
-        assert after.outcome is None
-        generation = after.generation + 1
+        assert after.result.outcome is None
+        generation = after.generation.number + 1
         ranks = [rank(0, generation=generation), ended(1, 1, error=error("RuntimeError", ECC), generation=generation)]
         seen = look(*(status(each.rank, each, generation=generation) for each in ranks))
-        after = decide_group(replace(after, stage=Stage.TRAINING, generation=generation), seen, NOW + count * apart_s).group
-    left = (after.incidents[-1].action, after.incidents[-1].blamed_node) == (FollowUp.RELAUNCH, "n1")
-    assert (left, after.outcome is Outcome.LOST) == (failures is not None,) * 2
+        after = decide_group(change_group(after, stage=Stage.TRAINING, generation=generation), seen, NOW + count * apart_s).group
+    left = (after.history.incidents[-1].action, after.history.incidents[-1].blamed_node) == (FollowUp.RELAUNCH, "n1")
+    assert (left, after.result.outcome is Outcome.LOST) == (failures is not None,) * 2

@@ -22,8 +22,9 @@ from tests.workers.state.ports import listening
 from workers.agent.state_fetch import StateFetch
 from workers.contract.agent_messages import AgentStatus, RestoreOrder
 from workers.contract.group_spec import GroupSpec
-from workers.policy.group import AgentSeen, Group, Observation, Stage
+from workers.policy.group import Group, Stage
 from workers.policy.locating import plan_fetches, without_storage
+from workers.policy.observation import AgentSeen, Observation
 from workers.state.copies import copies, keep_own
 
 PER_NODE = 2

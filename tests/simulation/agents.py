@@ -38,8 +38,8 @@ from workers.contract.agent_messages import (
 )
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import RankReport, RankState
-from workers.policy.group import AgentSeen
 from workers.policy.lost_nodes import RANKS_END_S
+from workers.policy.observation import AgentSeen
 
 GLOO = ErrorReport("RuntimeError", "Connection closed by peer", "", "train.py:3 in step")
 BUG = ErrorReport("ValueError", "a bug", "", "train.py:9 in step")

@@ -16,7 +16,8 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant, NodePlace, StaleServer
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
-from workers.policy.group import Shutdown, Stage
+from workers.policy.group import Stage
+from workers.policy.observation import Shutdown
 
 Key = tuple[str, int]
 NODE_CPUS = 4.0

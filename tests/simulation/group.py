@@ -35,9 +35,11 @@ from workers.policy.actions import (
 )
 from workers.policy.checkpoint_actions import Prune, RequestCheckpoint, SaveCheckpoint, SeparateReplicas, Task, Unpin
 from workers.policy.checkpointing import committing
-from workers.policy.group import Found, Group, Observation, SavedGroup, Shutdown, Stage, Stamp
+from workers.policy.group import Group, Stage
 from workers.policy.locating import plan_fetches
+from workers.policy.observation import Observation, Shutdown
 from workers.policy.parity_groups import covered_members
+from workers.policy.saved_group import Found, SavedGroup, Stamp
 
 CHECKPOINT_EVERY = 20
 LATE_S = 6.0
@@ -227,7 +229,7 @@ class SimGroup:
     def _check_prune(self, urls: tuple[str, ...]) -> None:
         good = self.storage.list_good(self.spec.job_id, self.group.protection.rollbacks)
         needed = good[:1]
-        if (rise := self.agents[-1].rise) and self.group.last_rise == (rise.generation, rise.bad_step):
+        if (rise := self.agents[-1].rise) and self.group.log.last_rise == (rise.generation, rise.bad_step):
             needed += [c for c in good if c.step <= rise.good_step][:1]
         self.violations += [f"the last good state is never deleted: {c.url}" for c in needed if c.url in urls]
 
@@ -246,14 +248,14 @@ class SimGroup:
             if not self.agents and self.shell.end_request is None:
                 return  # its placement group has no room yet
             seen = replace(seen, last_step=self.storage.logs.last_step(self.group), past_generation=self.past_generation)
-            before = self.group.members, self.group.generation
+            before = self.group.members, self.group.generation.number
             decision, unsaved = self.shell.decide(seen, now)
             self.storage.logs.launch(self.group)
             self._saving = (self.shell.saved(now), self.shell.keepers) if unsaved else None
             if self.group.stage is Stage.ENDED and stage is not Stage.ENDED:
                 self.over_at = now
                 self._check_outage()
-                if any(incident.recovered_at and not incident.verification for incident in self.group.incidents):
+                if any(incident.recovered_at and not incident.verification for incident in self.group.history.incidents):
                     self.violations.append(f"every recovery gets a verdict: {self.key}")
             self._check_skipped_error()
             self.tasks.committing = committing(self.group)
@@ -265,7 +267,7 @@ class SimGroup:
             self.watch(self, True)
             if not self.coordinator or (not decision.actions and self.group.stage is stage):
                 break
-        is_current = not decision.actions and (self.group.members, self.group.generation) == before
+        is_current = not decision.actions and (self.group.members, self.group.generation.number) == before
         self._publish(seen if is_current else self._seen(now), now)
 
     def _take_over(self, waited_s: float, now: float) -> bool:
@@ -363,7 +365,7 @@ class SimGroup:
                 for agent in reachable:
                     agent.staged.clear()
             case FetchState(generation):
-                plan = plan_fetches(self.group, self._seen(now)) if generation == self.group.generation else {}
+                plan = plan_fetches(self.group, self._seen(now)) if generation == self.group.generation.number else {}
                 for agent in reachable:
                     if agent.index in plan and not self.dice.fault(0.2):  # else the order is lost
                         agent.fetch(generation, plan[agent.index], self.everyone)
@@ -409,7 +411,7 @@ class SimGroup:
             <= len(spec.nodes),
             "a script that needs all nodes saves nothing on fewer": self.elastic
             or len(spec.nodes) == resources.nodes
-            or not self.group.checkpoints,
+            or not self.group.stored.checkpoints,
             "the newest state is held for a repeat": bool(launch.restore.url)
             or launch.restore.newest_step in (None, launch.restore.held_step),
             "a job never grows beyond its spec": len(spec.nodes) <= resources.nodes,
@@ -417,13 +419,13 @@ class SimGroup:
         self.violations += [f"{rule}: node {agent.index} of {self.key}, {launch}" for rule, holds in rules.items() if not holds]
 
     def _check_skipped_error(self) -> None:
-        is_past = self.broken_step is not None and (self.group.best_step or 0) > self.broken_step
-        if is_past and not any(event.reason == "WorkSkipped" for event in self.group.events):
+        is_past = self.broken_step is not None and (self.group.progress.best_step or 0) > self.broken_step
+        if is_past and not any(event.reason == "WorkSkipped" for event in self.group.log.events):
             self.violations.append(f"no error is skipped in silence: {self.key}")
 
     def _check_outage(self) -> None:
         end = self.group.end
-        if AWAY in (self.group.unsaved or "") and (end is None or end.will_resume):
+        if AWAY in (self.group.result.unsaved or "") and (end is None or end.will_resume):
             self.violations.append(f"storage that is away costs no state: {self.key}")
 
     def _check_unpin(self, agent: SimAgent, steps: tuple[int, ...]) -> None:
@@ -431,7 +433,7 @@ class SimGroup:
         if held is None or held not in steps or held != agent.pinned or not agent.living:
             return
         differs = any(other.verdict and other.verdict.worst.verification is Verification.DIFFERS for other in self.agents)
-        was_written = held in (self.group.checkpointing.failed[1], *(c.step for c in self.group.checkpoints))
+        was_written = held in (self.group.checkpointing.failed[1], *(c.step for c in self.group.stored.checkpoints))
         if (agent.verdict is None or differs) and not was_written:
             self.violations.append(f"the newest state stays until its resume has passed: node {agent.index} of {self.key}, {agent.restore}")
 
@@ -451,13 +453,13 @@ class SimGroup:
     def _seen(self, now: float) -> Observation:
         agents = tuple(agent.seen(now) for agent in self.agents)
         if now < self.storage.away_until:
-            away, is_prepared = StorageStatus(AWAY, AWAY), self.group.generation >= self.spec.first_generation
+            away, is_prepared = StorageStatus(AWAY, AWAY), self.group.generation.number >= self.spec.first_generation
             agents = tuple(
                 replace(a, status=replace(s, storage=away, ready=s.ready and is_prepared)) if (s := a.status) else a for a in agents
             )
         others = tuple(self.everyone[place.index].seen(now) for place in self.group.members[len(self.group.spec.nodes) :])
         released = frozenset(index for index, agent in self.everyone.items() if agent.released)
-        tasks, stored = frozenset(self.tasks.running), OutputsResult(self.group.generation)
+        tasks, stored = frozenset(self.tasks.running), OutputsResult(self.group.generation.number)
         return Observation(agents, self.catalog, tasks=tasks, others=others, released=released, outputs=stored, shutdowns=self.shutdowns)
 
     def _publish(self, seen: Observation, now: float) -> None:

@@ -46,5 +46,5 @@ def training(run: Run, script: str = "replicated", **resources: Any) -> SimGroup
 
 
 def trains_again(run: Run, group: SimGroup) -> None:
-    generation = group.group.generation
-    until(run, lambda: group.group.generation > generation and group.group.training)
+    generation = group.group.generation.number
+    until(run, lambda: group.group.generation.number > generation and group.group.generation.training)

@@ -20,13 +20,13 @@ class StepLogs:
 
     def launch(self, group: Group) -> None:
         if group.stage is Stage.LAUNCHING and group.restore is not None:
-            self._first[group.spec.job_id][group.spec.attempt, group.generation] = group.restore.reached_step
+            self._first[group.spec.job_id][group.spec.attempt, group.generation.number] = group.restore.reached_step
 
     def add(self, spec: GroupSpec, generation: int, step: int, now: float) -> None:
         self._last[spec.job_id][spec.attempt, generation] = LastStep(spec.attempt, generation, step, now, 0.5)
 
     def last_step(self, group: Group) -> LastStep | None:
-        earlier = [last for key, last in self._last[group.spec.job_id].items() if key < (group.spec.attempt, group.generation)]
+        earlier = [last for key, last in self._last[group.spec.job_id].items() if key < (group.spec.attempt, group.generation.number)]
         return earlier[-1] if earlier and needs_last_step(group) else None
 
     def lost_steps(self, job_id: str) -> int:

@@ -22,4 +22,4 @@ def test_a_node_is_lost_after_a_cleaning(run: Run, is_repaired: bool) -> None:
     run.cluster.down.add(group.agents[1].node_id)
     trains_again(run, group)
     assert unsaved > 0
-    assert [incident.lost_steps for incident in group.group.incidents] == [0 if is_repaired else unsaved]
+    assert [incident.lost_steps for incident in group.group.history.incidents] == [0 if is_repaired else unsaved]

@@ -144,7 +144,7 @@ def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failure
     assert job.pace.total.interrupted_s == pytest.approx(0 if is_recorded else totals.seconds[Bucket.RECOVERY], abs=1e-3)
     (mark,) = timeline(Scale(job.created_at, run.clock.now()), run.store.attempts(job.id), [incident], [], Curve(), run.clock.now()).marks
     assert (mark.shape, "The job left a sick node" in mark.text) == ("drill" if is_recorded else "move", True)
-    assert any(event.message.startswith("training continues after") for event in group.group.events)
+    assert any(event.message.startswith("training continues after") for event in group.group.log.events)
 
 
 @pytest.mark.slow

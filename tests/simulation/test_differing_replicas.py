@@ -25,7 +25,7 @@ def test_a_flipped_bit_is_repaired_despite_another_fault(run: Run, fault: str) -
         (group.agent_dies if fault == "agent" else group.coordinator_dies)(run.clock.at, 2.0)
     until(run, lambda: group.group.checkpoint_step >= step)
     assert (group.agents[1].flipped_at, group.group.replicas) == (None, ReplicaState())
-    assert [i.blamed_node for i in group.group.incidents if i.cause == "replicas_differ"] == [group.agents[1].node_id]
+    assert [i.blamed_node for i in group.group.history.incidents if i.cause == "replicas_differ"] == [group.agents[1].node_id]
 
 
 @pytest.mark.parametrize("fault", ["rank", "agent"])
@@ -39,7 +39,7 @@ def test_no_restart_restores_a_drift(run: Run, fault: str) -> None:
     else:
         group.agent_dies(run.clock.at, 2.0)
     trains_again(run, group)
-    assert (group.group.generation, agent.flipped_at) == (1, None)
+    assert (group.group.generation.number, agent.flipped_at) == (1, None)
 
 
 def test_a_difference_that_returns_trains_on_and_the_agreeing_checkpoint_stays(run: Run) -> None:
@@ -48,8 +48,8 @@ def test_a_difference_that_returns_trains_on_and_the_agreeing_checkpoint_stays(r
     group.bit_flips(1)
     trains_again(run, group)
     group.bit_flips(1)
-    until(run, lambda: len(group.group.checkpoints) > 8)
-    assert (group.group.generation, group.group.replicas.blames_script) == (1, True)
+    until(run, lambda: len(group.group.stored.checkpoints) > 8)
+    assert (group.group.generation.number, group.group.replicas.blames_script) == (1, True)
     assert agreeing in [found.step for found in group.storage.found(group.spec.job_id)]
 
 

@@ -59,14 +59,14 @@ def test_coordinator_and_agents_are_away_together(run: Run) -> None:
     for agent in group.agents:
         agent.dies(stopped_at, 100)
     assert_figures(run, 1, stopped_at)
-    assert any("recovered in at least 10" in event.message for event in group.group.events)
+    assert any("recovered in at least 10" in event.message for event in group.group.log.events)
 
 
 def test_a_rank_fails_while_steps_are_repeated(run: Run) -> None:
     group, stopped_at = training(run, nodes=2), run.clock.at
     wipe(group)
     group.rank_fails("kill", stopped_at)
-    until(run, lambda: group.group.generation == 1 and any(rank.step_at for rank in group.ranks))
+    until(run, lambda: group.group.generation.number == 1 and any(rank.step_at for rank in group.ranks))
     group.rank_fails("kill", run.clock.at)
     assert_figures(run, 2, stopped_at)
     assert [each.at_least for each in incidents(run)] == [False, False]

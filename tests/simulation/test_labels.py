@@ -62,7 +62,7 @@ def test_a_spare_is_not_recalled_for_a_job_that_cannot_use_it(run: Run) -> None:
     label(run, "A100", "A100", "H100", "H100")
     owner, group = training(run, nodes=1, spare_nodes=1, **ONE_TYPE), training(run, nodes=2, **ONE_TYPE)
     run.cluster.down = {"node3"}
-    until(run, lambda: group.group.outcome)
+    until(run, lambda: group.group.result.outcome)
     assert run.store.attempts(owner.key[0])[0].nodes_added == 1
     assert owner.group.roster.spares
 

@@ -61,7 +61,7 @@ class Scene:
 
     def watch(self, group: SimGroup, acted: bool) -> None:
         if self.moment.way is not None and not self.led:
-            if group.group.stage is Stage.TRAINING and group.group.training and (group.group.best_step or 0) >= LED_AT:
+            if group.group.stage is Stage.TRAINING and group.group.generation.training and (group.group.progress.best_step or 0) >= LED_AT:
                 self.led = True
                 self.moment.way(self, group)
             return
@@ -75,7 +75,9 @@ class Scene:
 def _fails(how: str) -> Callable[[Scene, SimGroup], None]:
     def happen(scene: Scene, group: SimGroup) -> None:
         restore = group.group.restore
-        is_repeat = restore is not None and restore.newest_step is not None and not group.group.training  # its errors cost no budget
+        is_repeat = (
+            restore is not None and restore.newest_step is not None and not group.group.generation.training
+        )  # its errors cost no budget
         is_running = any(rank.ended_at is None for rank in group.ranks) and group.group.stage != Stage.STOPPING
         scene.bug |= how == "bug" and is_running and not is_repeat
         group.rank_fails(how, scene.now)

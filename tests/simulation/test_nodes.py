@@ -17,7 +17,7 @@ def test_a_lost_node_is_replaced_from_memory(run: Run, script: str) -> None:
     group = training(run, script, nodes=3)
     run.cluster.unplugged["node1"] = run.clock.now()
     trains_again(run, group)
-    (incident,) = group.group.incidents
+    (incident,) = group.group.history.incidents
     assert (incident.blamed_node, incident.restored_from) == ("node1", "peer")
     assert incident.resumed_step + incident.verification_steps == incident.last_step
     until(run, lambda: [place.node_id for place in run.store.attempts(group.key[0])[0].nodes] == ["node0", "node2", "node3"])
@@ -29,8 +29,11 @@ def test_two_lost_nodes_of_one_parity_group_send_the_job_back_to_storage(run: Ru
         agent.loses_memory()
         agent.dies(run.clock.now(), back_in=1.0)
     trains_again(run, group)
-    assert (group.group.incidents[-1].restored_from, group.group.incidents[-1].resumed_step) == ("storage", CHECKPOINT_EVERY)
-    assert any("Two nodes of one parity group were lost" in event.message for event in group.group.events)
+    assert (group.group.history.incidents[-1].restored_from, group.group.history.incidents[-1].resumed_step) == (
+        "storage",
+        CHECKPOINT_EVERY,
+    )
+    assert any("Two nodes of one parity group were lost" in event.message for event in group.group.log.events)
 
 
 @pytest.mark.parametrize("nodes", [1, 2])
@@ -38,7 +41,7 @@ def test_a_drain_loses_no_step_of_sharded_state_either(run: Run, nodes: int) -> 
     group = training(run, "sharded", nodes=nodes)
     run.cluster.draining = {"node0", "node1"}
     trains_again(run, group)
-    moves = [event.message for event in group.group.events if event.message.startswith("training continues after")]
+    moves = [event.message for event in group.group.log.events if event.message.startswith("training continues after")]
     assert [message.partition(", ")[2] for message in moves] == ["from peer; 0 steps lost"]
     assert not run.cluster.draining & {agent.node_id for agent in group.reserved}
 
@@ -49,7 +52,7 @@ def test_a_node_that_comes_back_in_time_keeps_its_place(run: Run) -> None:
     until(run, lambda: "waiting for a free node" in run.job(run.jobs[0]).message)
     run.cluster.unplugged.clear()
     trains_again(run, group)
-    assert [(i.action, i.restored_from, i.lost_steps) for i in group.group.incidents] == [("restart_in_place", "memory", 0)]
+    assert [(i.action, i.restored_from, i.lost_steps) for i in group.group.history.incidents] == [("restart_in_place", "memory", 0)]
 
 
 @pytest.mark.slow
@@ -87,8 +90,8 @@ def test_a_job_saves_before_it_shrinks_for_a_drain(run: Run) -> None:
 def test_an_idle_spare_goes_to_a_job_that_lacks_a_node(run: Run, priority: int, gets_it: bool) -> None:
     owner, group = training(run, nodes=1, spare_nodes=1), training(run, nodes=2, priority=priority)
     run.cluster.down = {"node3"}
-    until(run, lambda: group.group.generation > 0 or group.group.outcome)
-    assert (group.group.outcome is None, not owner.group.roster.spares) == (gets_it, gets_it)
+    until(run, lambda: group.group.generation.number > 0 or group.group.result.outcome)
+    assert (group.group.result.outcome is None, not owner.group.roster.spares) == (gets_it, gets_it)
 
 
 def test_a_cordoned_spare_is_exchanged(run: Run) -> None:

@@ -55,7 +55,7 @@ def test_a_victim_saves_its_last_step_waits_and_continues(run: Run) -> None:
     assert messages(run, 1, "Preempting") == [f"to make room, {run.jobs[0]} of project default saves and waits"]
     assert [entry.action for entry in run.store.audit.page({}, None, 9, None)[0]] == ["Preempted", "Preempting"]
     run.service.cancel(run.jobs[1])
-    until(run, lambda: (run.jobs[0], 2) in run.cluster.groups and run.cluster.groups[run.jobs[0], 2].group.training)
+    until(run, lambda: (run.jobs[0], 2) in run.cluster.groups and run.cluster.groups[run.jobs[0], 2].group.generation.training)
     assert run.cluster.groups[run.jobs[0], 2].group.restore.step == step
 
 
@@ -78,7 +78,7 @@ def test_a_death_in_any_phase_changes_nothing(run: Run, dies: str, seconds: int)
 def test_a_victim_that_cannot_save_keeps_running_and_another_one_goes(run: Run) -> None:
     other, group = training(run, nodes=1), training(run, nodes=1)
     submit(run, nodes=1, priority=90)
-    until(run, lambda: group.group.move)
+    until(run, lambda: group.group.generation.move)
     run.cluster.storage.full = {run.jobs[1]}
     until(run, lambda: job(run, 2).state is JobState.RUNNING)
     assert_lost_nothing(run, other)
@@ -93,23 +93,23 @@ def test_a_victim_whose_checkpoints_fail_is_not_even_paused(run: Run) -> None:
     until(run, lambda: group.group.checkpointing.failures)
     submit(run, nodes=1, priority=90)
     until(run, lambda: job(run, 0).turn.stays_until and job(run, 1).turn.claim is None)
-    assert (group.group.generation, job(run, 1).state) == (0, JobState.PENDING)
+    assert (group.group.generation.number, job(run, 1).state) == (0, JobState.PENDING)
 
 
 def test_the_victim_stays_if_the_other_job_is_cancelled_in_time(run: Run) -> None:
     group = training(run, nodes=2)
     submit(run, nodes=1, priority=90)
-    until(run, lambda: group.group.move)
+    until(run, lambda: group.group.generation.move)
     run.service.cancel(run.jobs[1])
     trains_again(run, group)
-    assert (job(run, 0).attempt, group.group.outcome, group.group.roster.vacate) == (1, None, None)
+    assert (job(run, 0).attempt, group.group.result.outcome, group.group.roster.vacate) == (1, None, None)
 
 
 @pytest.mark.parametrize(("verb", "state"), [("cancel", JobState.CANCELLED), ("suspend", JobState.SUSPENDED)])
 def test_the_users_request_wins_over_a_preemption(run: Run, verb: str, state: JobState) -> None:
     group = training(run, nodes=2)
     submit(run, nodes=1, priority=90)
-    until(run, lambda: group.group.stage is Stage.SAVING or group.group.move)
+    until(run, lambda: group.group.stage is Stage.SAVING or group.group.generation.move)
     getattr(run.service, verb)(run.jobs[0])
     until(run, lambda: job(run, 0).state is state and job(run, 1).state is JobState.RUNNING)
 
@@ -138,10 +138,10 @@ def test_the_wait_of_a_victim_is_not_run_time(run: Run) -> None:
 def test_an_elastic_victim_shrinks_and_grows_back(run: Run) -> None:
     group = training(run, "elastic", nodes=2, min_nodes=1)
     submit(run, nodes=1, priority=90)
-    until(run, lambda: job(run, 1).state is JobState.RUNNING and group.group.training)
+    until(run, lambda: job(run, 1).state is JobState.RUNNING and group.group.generation.training)
     assert len(group.group.spec.nodes) == 1
     run.service.cancel(run.jobs[1])
-    until(run, lambda: len(group.group.spec.nodes) == 2 and group.group.training)
+    until(run, lambda: len(group.group.spec.nodes) == 2 and group.group.generation.training)
     resumed = [text for text in messages(run, 0, "Restoring") if text.startswith("training continues")]
     assert [text.rpartition("; ")[2] for text in resumed] == ["0 steps lost"] * 2
 
@@ -165,7 +165,12 @@ def test_a_job_starts_small_and_grows_unless_its_script_forbids_it(run: Run, scr
     assert (job(run, 1).failures, job(run, 1).checkpoint_step) == ((), None)
     run.service.cancel(run.jobs[0])
     until(
-        run, lambda: (group := run.cluster.groups.get((run.jobs[1], attempt))) and len(group.group.spec.nodes) == 2 and group.group.training
+        run,
+        lambda: (
+            (group := run.cluster.groups.get((run.jobs[1], attempt)))
+            and len(group.group.spec.nodes) == 2
+            and group.group.generation.training
+        ),
     )
 
 
@@ -174,7 +179,7 @@ def test_before_a_deadline_a_job_moves_or_else_saves(run: Run, nodes: int, attem
     group = training(run, nodes=nodes, preemptible=False)
     run.cluster.draining, run.cluster.deadlines = {"node0"}, {"node0": (deadline := run.clock.now() + 30)}
     until(run, lambda: "node0" not in {agent.node_id for each in run.cluster.groups.values() for agent in each.reserved})
-    assert (run.clock.now() < deadline, group.group.outcome is None) == (True, attempt_goes_on)
+    assert (run.clock.now() < deadline, group.group.result.outcome is None) == (True, attempt_goes_on)
     if not attempt_goes_on:
         until(run, lambda: messages(run, 0, "Preempted"))
         assert_lost_nothing(run, group)
@@ -183,7 +188,7 @@ def test_before_a_deadline_a_job_moves_or_else_saves(run: Run, nodes: int, attem
 def test_a_distant_deadline_lets_a_job_train_until_shortly_before(run: Run) -> None:
     group = training(run, nodes=2)
     run.cluster.draining, run.cluster.deadlines = {"node0"}, {"node0": (deadline := run.clock.now() + 280)}
-    until(run, lambda: group.group.outcome)
+    until(run, lambda: group.group.result.outcome)
     assert deadline - 170 < run.clock.now() < deadline
 
 

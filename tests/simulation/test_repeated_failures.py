@@ -35,7 +35,7 @@ def test_a_long_outage_frees_the_nodes_and_loses_no_step(run: Run, monkeypatch: 
             run.clock.at = run.job(job_id).turn.retry_at or run.clock.at
             until(run, lambda number=attempt: run.job(job_id).attempt == number and run.job(job_id).turn.retry_at)
             job = run.job(job_id)
-            assert (job.state, job.checkpoint_step, run.cluster.groups) == (JobState.PENDING, group.group.best_step, {})
+            assert (job.state, job.checkpoint_step, run.cluster.groups) == (JobState.PENDING, group.group.progress.best_step, {})
             pauses.append(round(job.turn.retry_at - run.clock.now()))
     assert pauses == [5, 10, 20, 40, 80, 160, 320, 640, 900, 900]
     assert sum(map(is_long_pause, run.store.events_after(job_id, 0, 1000))) == 1
@@ -64,8 +64,8 @@ def test_a_broken_evaluation_ends_the_job_or_warns(run: Run, has_older_state: bo
     group.broken_step = step = group.ranks[0].step + 10
     if not has_older_state:
         group.watch = lambda group, acted: group.agents[0].older.clear()
-    until(run, lambda: group.group.outcome or group.group.best_step > step)
-    assert group.group.reason == ("UserError" if has_older_state else "")
+    until(run, lambda: group.group.result.outcome or group.group.progress.best_step > step)
+    assert group.group.result.reason == ("UserError" if has_older_state else "")
 
 
 def test_an_evaluation_that_crashes_runs_twice_and_warns(run: Run) -> None:
@@ -75,8 +75,8 @@ def test_an_evaluation_that_crashes_runs_twice_and_warns(run: Run) -> None:
     trains_again(run, group)
     group.broken_step = step = group.ranks[0].step + 10
     group.broken_signal = 11
-    until(run, lambda: group.group.best_step > step)
-    assert [incident.last_step for incident in group.group.incidents[1:]] == [step, step]
+    until(run, lambda: group.group.progress.best_step > step)
+    assert [incident.last_step for incident in group.group.history.incidents[1:]] == [step, step]
 
 
 def test_a_long_job_outlasts_a_minute_without_its_data(run: Run) -> None:

@@ -10,7 +10,7 @@ from tests.simulation.driver import Run
 from tests.simulation.group import SimGroup
 from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.scenarios import training, until
-from workers.policy.group import VerificationState
+from workers.policy.group_state import VerificationState
 
 pytestmark = pytest.mark.slow
 
@@ -20,7 +20,7 @@ def start_repeat(run: Run, result: Verification) -> tuple[SimGroup, int]:
     group = training(run, nodes=2)
     group.repeats_as, newest = result, group.ranks[0].step
     group.rank_fails("kill", run.clock.at)
-    until(run, lambda: group.group.generation == 1)
+    until(run, lambda: group.group.generation.number == 1)
     assert group.group.restore.newest_step == newest
     return group, newest
 
@@ -28,7 +28,7 @@ def start_repeat(run: Run, result: Verification) -> tuple[SimGroup, int]:
 @pytest.mark.parametrize("fault", ["rank", "agent", "coordinator"])
 def test_the_state_before_a_differing_resume_is_saved_despite_another_fault(run: Run, fault: str) -> None:
     group, newest = start_repeat(run, Verification.DIFFERS)
-    until(run, lambda: group.group.kept_step)
+    until(run, lambda: group.group.stored.kept_step)
     group.tasks.running = dict.fromkeys(group.tasks.running, run.clock.at + 3)
     until(run, lambda: group.ranks[0].step > newest)
     assert group.group.step_to_keep == newest
@@ -36,8 +36,8 @@ def test_the_state_before_a_differing_resume_is_saved_despite_another_fault(run:
         group.rank_fails("kill", run.clock.at)
     else:
         (group.agent_dies if fault == "agent" else group.coordinator_dies)(run.clock.at, 2.0)
-    until(run, lambda: group.group.training and newest in [checkpoint.step for checkpoint in group.group.checkpoints])
-    assert group.group.kept_step == newest
+    until(run, lambda: group.group.generation.training and newest in [checkpoint.step for checkpoint in group.group.stored.checkpoints])
+    assert group.group.stored.kept_step == newest
 
 
 def test_the_checker_finds_a_state_that_is_released_before_its_verdict(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -54,7 +54,7 @@ def test_the_checker_finds_a_deleted_good_state(run: Run, monkeypatch: pytest.Mo
     group = training(run, nodes=1)
     group.reports_nan = False  # so that it is saved
     group.gets_nan()
-    until(run, lambda: len(group.group.pruned) >= 2)
+    until(run, lambda: len(group.group.stored.pruned) >= 2)
     monkeypatch.setattr("workers.policy.checkpoint_retention._find_ways_back", lambda *_: ())
     with pytest.raises(Violation, match="the last good state"):
         until(run, lambda: False)
@@ -66,7 +66,7 @@ def test_nan_is_not_saved_while_the_script_may_restore_its_weights(run: Run, the
     job_id, storage = group.spec.job_id, group.storage
     group.gets_nan()
     until(run, lambda: group.ranks[0].step > 70)
-    assert ([c.step for c in storage.found(job_id)], group.group.generation) == ([20], 0)
+    assert ([c.step for c in storage.found(job_id)], group.group.generation.number) == ([20], 0)
     if then == "restores":
         group.restores_weights()
     elif then == "kill":

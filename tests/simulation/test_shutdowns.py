@@ -7,6 +7,7 @@ import pytest
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.scenarios import submit, training, until
+from workers.policy.group_phase import describe_phase
 
 pytestmark = pytest.mark.slow
 ALL = ("node0", "node1", "node2", "node3")
@@ -27,7 +28,7 @@ def shut_down(run: Run, *nodes: str, has_server: bool = True) -> None:
             return
         if has_server:
             run.turn()
-    raise AssertionError([group.group.shown for group in run.cluster.groups.values()])
+    raise AssertionError([describe_phase(group.group) for group in run.cluster.groups.values()])
 
 
 def assert_continues(run: Run, failures: int = 0) -> None:
@@ -36,8 +37,8 @@ def assert_continues(run: Run, failures: int = 0) -> None:
     for node in list(run.cluster.shutdowns):
         run.cluster.restart(node)
     groups = [group.group for made in run.cluster.made.values() for group in made]
-    best = max(group.best_step or 0 for group in groups)
-    assert groups[-1].outcome is None or max(group.checkpoint_step or 0 for group in groups) == best
+    best = max(group.progress.best_step or 0 for group in groups)
+    assert groups[-1].result.outcome is None or max(group.checkpoint_step or 0 for group in groups) == best
     until(run, lambda: (run.job(run.jobs[0]).step or 0) > best)
     events = run.store.events(run.jobs[0], 200, None)[0]
     assert all("0 steps" in event.message for event in events if "training continues after" in event.message)
@@ -102,7 +103,7 @@ def test_a_save_that_fails_is_tried_again(run: Run) -> None:
 def test_a_new_coordinator_continues_the_drain(run: Run) -> None:
     group = training(run, "sharded", nodes=4)
     run.cluster.terminate("node0")
-    until(run, lambda: group.group.move)
+    until(run, lambda: group.group.generation.move)
     group.coordinator_dies(run.clock.now(), back_in=2.0, forgets=True)
     shut_down(run, has_server=False)
     assert_continues(run)

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.workers.make import NOTHING, spec
+from tests.workers.make import NOTHING, change_group, spec
 from workers.agent.actor import Agent
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.group_spec import GroupSpec
@@ -31,7 +31,9 @@ from workers.policy.checkpoint_actions import Task
 from workers.policy.checkpoint_schedule import save_progress
 from workers.policy.checkpointing import committing, take_results, tend
 from workers.policy.final_checkpoint import save_last
-from workers.policy.group import AgentSeen, Group, Observation, SavedGroup, Stage, new_group, ranks_of
+from workers.policy.group import Group, Stage, new_group
+from workers.policy.observation import AgentSeen, Observation, ranks_of
+from workers.policy.saved_group import SavedGroup
 
 NO_SECRETS = Secrets()
 SCRIPT = """
@@ -65,7 +67,7 @@ class Led:
     def __init__(self, given: GroupSpec, secrets: Secrets) -> None:
         self.spec = given
         self.agents = [Agent(given, node, "127.0.0.1", adopts=False, secrets=secrets, owner="tests") for node in given.nodes]
-        self.group: Group = replace(new_group(given, time.time()), stage=Stage.TRAINING, training=True, started_at=time.time())
+        self.group: Group = change_group(new_group(given, time.time()), stage=Stage.TRAINING, training=True, started_at=time.time())
         each = [partial(agent.apply, 1) for agent in self.agents]
         self.tasks = CheckpointTasks(given, self.call, lambda: each, lambda: save_progress(self.seen().agents), time.time, lambda: None)
         self.generation = -1
@@ -124,7 +126,7 @@ class Led:
             await asyncio.sleep(0.01)
 
     def events(self) -> list[tuple[str, str]]:
-        return [(e.reason, e.message) for e in self.group.events]
+        return [(e.reason, e.message) for e in self.group.log.events]
 
     def heard(self, reason: str, part: str = "") -> list[str]:
         return [message for found, message in self.events() if found == reason and part in message]
@@ -133,7 +135,7 @@ class Led:
         await self.until(lambda: all(a.parts.launcher.ready for a in self.agents))
         await self.stop()
         self.generation += 1
-        self.group = replace(self.group, generation=self.generation)
+        self.group = self.group.with_generation(number=self.generation)
         order = LaunchOrder(self.generation, restore, restore.step + 1, "127.0.0.1", 1, False)
         orders = wired(order, self.spec, [agent.parts.port.address for agent in self.agents])
         for agent, own in zip(self.agents, orders, strict=True):

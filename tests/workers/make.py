@@ -27,7 +27,9 @@ from workers.contract.messages import CheckpointRecord, FailureClass, Incident, 
 from workers.contract.protection import ProtectionState, StartHistory, StartKind
 from workers.policy.actions import Launch, StopRanks, TerminateRanks
 from workers.policy.checkpoint_actions import SaveCheckpoint
-from workers.policy.group import AGENT_RETURN_S, AgentSeen, Decision, EndRequest, Group, Observation, Recovery, Stage, new_group
+from workers.policy.group import Decision, Group, Stage, new_group
+from workers.policy.group_state import EndRequest, Recovery
+from workers.policy.observation import AGENT_RETURN_S, AgentSeen, Observation
 
 NOW = 1_800_000_000.0
 GENERATION = 3
@@ -62,6 +64,18 @@ def spec(nodes: int = 2, **changes: Any) -> GroupSpec:
     return GroupSpec(**fields | changes)
 
 
+def change_group(before: Group, **changes: Any) -> Group:
+    """``changes``: fields of the group or of one of its parts. ``generation`` is a number."""
+    if "generation" in changes:
+        changes["number"] = changes.pop("generation")
+    parts = {}
+    for name in ("generation", "progress", "history", "stored", "log", "result"):
+        part = getattr(before, name)
+        own = [field.name for field in dataclasses.fields(part) if field.name in changes]
+        parts[name] = replace(part, **{field: changes.pop(field) for field in own})
+    return replace(before, **parts, **changes)
+
+
 def group(stage: Stage, since: float = NOW - 10, **changes: Any) -> Group:
     """In generation 3; ``given`` replaces the spec."""
     fields: dict[str, Any] = {
@@ -73,7 +87,7 @@ def group(stage: Stage, since: float = NOW - 10, **changes: Any) -> Group:
         **changes,
     }
     given = fields.pop("given", None) or spec()
-    return replace(new_group(given, since), stage=stage, **fields)
+    return change_group(new_group(given, since), stage=stage, **fields)
 
 
 def rank(number: int, **changes: Any) -> RankReport:
@@ -193,7 +207,7 @@ def short(decision: Decision) -> tuple[Any, ...]:
 
 
 def said(decision: Decision) -> list[str]:
-    return [e.reason for e in decision.group.events]
+    return [e.reason for e in decision.group.log.events]
 
 
 STOP, TERMINATE, SAVE = (StopRanks(GENERATION),), (TerminateRanks(GENERATION),), (SaveCheckpoint(GENERATION, 40, last=True),)

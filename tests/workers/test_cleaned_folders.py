@@ -27,7 +27,8 @@ from tests.workers import make
 from tests.workers.local_agents import led_spec
 from workers.agent.actor import Agent
 from workers.contract.group_spec import GroupSpec
-from workers.policy.group import Note, Stage
+from workers.policy.group import Stage
+from workers.policy.observation import Note
 from workers.policy.restart import is_known_cleaning
 from workers.system.descriptors import closing
 
@@ -97,7 +98,7 @@ def agents_of(group: Group) -> list[Agent]:
 
 
 def messages(group: Group, reason: EventReason) -> list[str]:
-    return [event.message for event in group.coordinator.group.events if event.reason == reason]
+    return [event.message for event in group.coordinator.group.log.events if event.reason == reason]
 
 
 async def train(group: Group, step: int) -> None:
@@ -137,14 +138,14 @@ def test_checkpoints_go_on_and_a_kill_loses_no_step(tmp_path: Path, monkeypatch:
         clean(agents := agents_of(group))
         await train(group, 7)
         await group.until(lambda: group.coordinator.group.checkpoint_step == 5 and messages(group, CLEANED), WAIT_S)
-        assert group.coordinator.group.generation == 0
+        assert group.coordinator.group.generation.number == 0
         for agent in agents:
             assert StatusPage.open(NodeFiles(agent.context.shm).status_page(agent.context.index)).step >= 6
             for folder in (agent.context.shm, agent.context.tmp):
                 with closing(os.open(folder, os.O_RDONLY)) as held, pytest.raises(BlockingIOError):
                     fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)  # as systemd-tmpfiles does
         os.kill(agents[1].ranks.pids()[1], signal.SIGKILL)
-        await group.until(lambda: group.coordinator.group.generation == 1, WAIT_S)
+        await group.until(lambda: group.coordinator.group.generation.number == 1, WAIT_S)
         await train(group, 8)
         restore = group.coordinator.group.restore
         assert (restore.source, restore.reached_step) == (Source.MEMORY, 7)
@@ -163,7 +164,7 @@ def test_a_container_that_has_lost_its_mount_restarts(tmp_path: Path, monkeypatc
         await group.until(lambda: group.coordinator.group.checkpoint_step == 5, WAIT_S)
         monkeypatch.setattr(GroupSpec, "in_container", True)
         (tmp_path / "shm").rename(tmp_path / "removed")
-        await group.until(lambda: group.coordinator.group.generation > 0, WAIT_S)
+        await group.until(lambda: group.coordinator.group.generation.number > 0, WAIT_S)
         await train(group, 6)
         assert "its ranks restart" in messages(group, CLEANED)[0]
 
@@ -229,7 +230,7 @@ def test_a_job_leaves_a_folder_that_a_stranger_has_taken(tmp_path: Path, monkeyp
         os.chown(tmp_path / "shm", STRANGER, STRANGER)  # so its snapshots are perfect forgeries
         await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, WAIT_S)
         ended = group.coordinator.group
-        assert (ended.outcome, ended.checkpoints) == ("LOST", ())
-        assert f"belongs to user {STRANGER}" in ended.message
+        assert (ended.result.outcome, ended.stored.checkpoints) == ("LOST", ())
+        assert f"belongs to user {STRANGER}" in ended.result.message
 
     run(tmp_path / "storage", monkeypatch, story)

@@ -115,10 +115,10 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
         async with coordinated(led_spec(tmp_path, nodes, processes_per_node=ranks // nodes, **fields), monkeypatch, SCRIPT) as local:
             await local.until(lambda: local.coordinator.group.stage is Stage.ENDED, 240)
             group = local.coordinator.group
-        assert (group.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 20), [event.message for event in group.events]
+        assert (group.result.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 20), [event.message for event in group.log.events]
         assert read_format(group) == (3 if case in ("inner", "no_sync", "late", "post_local") else 2)
         for rank in range(ranks):
-            saved = keepstep.load(group.checkpoints[-1].url, rank=rank).read()
+            saved = keepstep.load(group.stored.checkpoints[-1].url, rank=rank).read()
             assert all(saved[name].equal(weight) for name, weight in torch.load(tmp_path / "work" / f"undisturbed-{rank}").items())
         return group
 
@@ -126,11 +126,11 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
 
 
 def read_format(group: Group) -> int:
-    return parse_manifest(Path(group.checkpoints[-1].url, MANIFEST).read_bytes()).format
+    return parse_manifest(Path(group.stored.checkpoints[-1].url, MANIFEST).read_bytes()).format
 
 
 def list_alarms(group: Group) -> list[str]:
-    return [event.message for event in group.events if event.reason == EventReason.REPLICAS_DIFFER]
+    return [event.message for event in group.log.events if event.reason == EventReason.REPLICAS_DIFFER]
 
 
 @pytest.mark.parametrize(("nodes", "ranks", "blamed"), [(2, 2, None), (1, 3, 1)])
@@ -138,12 +138,12 @@ def test_a_flipped_bit_is_repaired(train: Train, nodes: int, ranks: int, blamed:
     group = train("flip", nodes, ranks)
     (alarm,) = list_alarms(group)
     assert "rank 1 differs from that of rank 0 in model/2.weight" in alarm
-    assert [(i.cause, i.blamed_rank, i.resumed_step) for i in group.incidents] == [("replicas_differ", blamed, 12)]
+    assert [(i.cause, i.blamed_rank, i.resumed_step) for i in group.history.incidents] == [("replicas_differ", blamed, 12)]
 
 
 @pytest.mark.parametrize("nodes", [1, pytest.param(2, marks=pytest.mark.exhaustive)])
 def test_a_restart_says_if_it_could_hide_a_flipped_bit(train: Train, nodes: int) -> None:
-    (message,) = [event.message for event in train("kill", nodes).events if event.reason == EventReason.RECOVERED]
+    (message,) = [event.message for event in train("kill", nodes).log.events if event.reason == EventReason.RECOVERED]
     assert ("not compared in full" in message) == (nodes == 1)
 
 
@@ -151,8 +151,8 @@ def test_a_script_that_bypasses_ddp_is_named_and_resumes_exactly(train: Train, t
     group = train("inner")
     (alarm,) = list_alarms(group)
     assert all(words in alarm for words in ("at step 3", "model/0.weight", "python train.py"))
-    assert [(i.cause, i.restored_from) for i in group.incidents] == [("signal", "memory")]
-    url = group.checkpoints[-1].url
+    assert [(i.cause, i.restored_from) for i in group.history.incidents] == [("signal", "memory")]
+    url = group.stored.checkpoints[-1].url
     with pytest.warns(CheckpointWarning, match="differ between the ranks"):
         exported = keepstep.load(url).export(tmp_path / "any.safetensors").read_bytes()
     by_rank = [keepstep.load(url, rank=rank).export(tmp_path / f"{rank}.safetensors").read_bytes() for rank in (0, 1)]
@@ -164,7 +164,7 @@ def test_a_drift_after_the_last_checkpoint_is_mixed_by_neither_a_kill_nor_the_en
     after_kill, at_end = list_alarms(group)
     assert "model/0.weight" in after_kill
     assert "python train.py" in at_end
-    assert [(i.cause, i.resumed_step) for i in group.incidents] == [("signal", 12), ("replicas_unsaved", 12)]
+    assert [(i.cause, i.resumed_step) for i in group.history.incidents] == [("signal", 12), ("replicas_unsaved", 12)]
 
 
 @pytest.mark.exhaustive
@@ -173,7 +173,7 @@ def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monk
     from tests.workers.local_group import coordinated
 
     source = train(case)
-    origin = Origin(source.spec.job_id, source.checkpoints[-1].url, 20)
+    origin = Origin(source.spec.job_id, source.stored.checkpoints[-1].url, 20)
     fields: dict[str, Any] = {"framework": "pytorch", "strategy": "ddp", "origin": origin, "env": {"CASE": case}}
 
     async def main() -> Group:
@@ -182,8 +182,8 @@ def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monk
             return local.coordinator.group
 
     group = asyncio.run(main())
-    assert (group.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 21), group.message
-    assert any("replicas of the ranks from 1 on" in event.message for event in group.events) == (ranks == 1)
+    assert (group.result.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 21), group.result.message
+    assert any("replicas of the ranks from 1 on" in event.message for event in group.log.events) == (ranks == 1)
 
 
 @pytest.mark.parametrize(
@@ -191,8 +191,8 @@ def test_a_resize_gives_each_rank_one_replica(train: Train, tmp_path: Path, monk
 )
 def test_state_that_differs_on_purpose_gives_no_alarm(train: Train, case: str) -> None:
     group = train(case)
-    assert (list_alarms(group), group.incidents) == ([], ())
-    assert any(event.reason == EventReason.RESIZE_REFUSED for event in group.events) == (case == "subgroups")
+    assert (list_alarms(group), group.history.incidents) == ([], ())
+    assert any(event.reason == EventReason.RESIZE_REFUSED for event in group.log.events) == (case == "subgroups")
 
 
 def test_a_difference_at_the_end_of_a_stage_costs_a_sharded_one_no_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,5 +205,5 @@ def test_a_difference_at_the_end_of_a_stage_costs_a_sharded_one_no_checkpoint(tm
             return local.coordinator.group
 
     group = asyncio.run(main())
-    assert (group.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 5), [event.message for event in group.events]
-    assert [incident.cause for incident in group.incidents] == ["replicas_unsaved"]
+    assert (group.result.outcome, group.checkpoint_step) == (Outcome.SUCCEEDED, 5), [event.message for event in group.log.events]
+    assert [incident.cause for incident in group.history.incidents] == ["replicas_unsaved"]

@@ -17,7 +17,8 @@ from workers.contract.messages import GroupReport, Outcome
 from workers.contract.protection import Rollback
 from workers.metrics.history import JobHistory
 from workers.policy.divergence import handle_divergence
-from workers.policy.group import Group, Observation, Stage, Turn
+from workers.policy.group import Group, Stage, Turn
+from workers.policy.observation import Observation
 
 pytestmark = pytest.mark.slow
 SCRIPT = """
@@ -135,7 +136,7 @@ def test_a_new_stage_does_not_hide_nan(tmp_path: Path, monkeypatch: pytest.Monke
 @pytest.mark.parametrize("killed_at", [140, pytest.param(250, marks=pytest.mark.exhaustive)])
 def test_nan_that_no_coordinator_saw_shows_after_the_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, killed_at: int) -> None:
     def miss_the_first(group: Group, *arguments: Any) -> Turn | None:
-        return handle_divergence(group, *arguments) if group.generation else None
+        return handle_divergence(group, *arguments) if group.generation.number else None
 
     monkeypatch.setattr("workers.policy.restart.handle_divergence", miss_the_first)
     kill = f"    if (run.steps, os.environ['KEEPSTEP_GENERATION']) == ({killed_at}, '0'): os.kill(os.getpid(), 9)"

@@ -83,9 +83,9 @@ def test_no_alarm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str, ra
             return local.coordinator.group
 
     group = asyncio.run(train())
-    assert (group.outcome, group.incidents) == (Outcome.SUCCEEDED, ())
-    assert [event.message for event in group.events if event.reason in {*RECURRING, "NonFinite"}] == []
-    assert not any(checkpoint.ruined for checkpoint in group.checkpoints)
+    assert (group.result.outcome, group.history.incidents) == (Outcome.SUCCEEDED, ())
+    assert [event.message for event in group.log.events if event.reason in {*RECURRING, "NonFinite"}] == []
+    assert not any(checkpoint.ruined for checkpoint in group.stored.checkpoints)
     assert [rank.finite_step for rank in group.ranks] == [STEPS] * ranks  # the checks have run
     assert len(JobHistory(str(tmp_path)).overview((), 0, STEPS, 999)["loss"]) == STEPS
     if case == "float16":

@@ -50,7 +50,7 @@ def test_ranks_train_unseen_and_are_lost_with_their_agent(tmp_path: Path, allow:
     async def story() -> None:
         spec = led_spec(tmp_path, 1, every_steps=1000, snapshot_every_steps=20)
         async with coordinated(spec, monkeypatch, SCRIPT) as local:
-            await local.until(lambda: local.coordinator.group.best_step == 23, WAIT_S)
+            await local.until(lambda: local.coordinator.group.progress.best_step == 23, WAIT_S)
             local.kill()
             allow("35")
             await local.until(lambda: (last := History(spec.storage_url).last_step()) and last.step == 35, WAIT_S)
@@ -60,8 +60,10 @@ def test_ranks_train_unseen_and_are_lost_with_their_agent(tmp_path: Path, allow:
             local.lead()
             await local.until(lambda: local.coordinator.listing.last_step, WAIT_S)
             allow("36")
-            await local.until(lambda: local.coordinator.group.best_step == 36 and local.coordinator.group.training, WAIT_S)
-            (incident,) = local.coordinator.group.incidents
+            await local.until(
+                lambda: local.coordinator.group.progress.best_step == 36 and local.coordinator.group.generation.training, WAIT_S
+            )
+            (incident,) = local.coordinator.group.history.incidents
         log = (tmp_path / "work" / "log").read_text().splitlines()
         assert incident.lost_steps + incident.verification_steps == len(log) - 36 == 15
         assert float(log[33].split()[1]) < incident.at < seen_at + 0.001

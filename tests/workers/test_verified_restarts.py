@@ -83,24 +83,24 @@ class Job:
         """Return the restored step. The new ranks wait before their first step."""
         self.allow(0)
         os.kill(self.agents[0].ranks.pids()[0], signal.SIGKILL)
-        return await self.restored(self.group.generation)
+        return await self.restored(self.group.generation.number)
 
     async def replace(self, position: int) -> int | None:
         self.allow(0)
-        generation, index = self.group.generation, self.group.roster.next_index
+        generation, index = self.group.generation.number, self.group.roster.next_index
         await self.local.lose_nodes(self.group.spec.nodes[position])
         await self.until(lambda: self.group.roster.lost)
         await self.local.coordinator.grant(Grant((NodePlace(index, f"n{index}"),)), 1)
         return await self.restored(generation)
 
     def outcomes(self) -> list[tuple[Any, ...]]:
-        return [(i.resumed_step, i.lost_steps, i.verification_steps, i.verification) for i in self.group.incidents]
+        return [(i.resumed_step, i.lost_steps, i.verification_steps, i.verification) for i in self.group.history.incidents]
 
     def events(self, reason: EventReason) -> str:
-        return "\n".join(event.message for event in self.group.events if event.reason == reason)
+        return "\n".join(event.message for event in self.group.log.events if event.reason == reason)
 
     def saved_weights(self) -> dict[int, float]:
-        files = {c.step: load_file(f"{c.url}/{rank_file(0)}") for c in self.group.checkpoints}
+        files = {c.step: load_file(f"{c.url}/{rank_file(0)}") for c in self.group.stored.checkpoints}
         return {step: array[0] for step, arrays in files.items() for array in arrays.values() if array.size == 100}
 
 
@@ -131,7 +131,7 @@ def test_only_the_first_recovery_repeats_a_step_and_no_checkpoint_is_missed(play
         job.local.lead()
         await job.until(lambda: job.group.ranks)
         await job.train(5)
-        await job.until(lambda: job.group.checkpoints)
+        await job.until(lambda: job.group.stored.checkpoints)
         assert await job.kill() == 5
         await job.train(6)
         assert job.outcomes() == [(2, 0, 1, "exact"), (5, 0, 0, "unverified")]
@@ -148,10 +148,12 @@ def test_a_resume_that_differs_saves_the_state_from_before(play: Play, steps: in
     async def story(job: Job) -> None:
         assert await job.kill() == 2
         job.allow(6)
-        await job.until(lambda: job.group.checkpoints and job.group.training and (steps > 6 or job.group.stage is Stage.ENDED))
+        await job.until(
+            lambda: job.group.stored.checkpoints and job.group.generation.training and (steps > 6 or job.group.stage is Stage.ENDED)
+        )
         assert job.outcomes() == [(2, 0, 1, "differs")]
         assert job.saved_weights() == ({3: 6} if steps > 6 else {3: 6, 6: 13})
-        assert job.group.kept_step == 3
+        assert job.group.stored.kept_step == 3
         assert "lost" not in job.events(EventReason.RECOVERED)
 
     play(story, env={"FORGETS": "1", "STEPS": str(steps)})
@@ -161,10 +163,10 @@ def test_a_resume_that_differs_saves_the_state_from_before(play: Play, steps: in
 def test_steps_that_are_repeated_anyway_keep_the_restored_state(play: Play) -> None:
     async def story(job: Job) -> None:
         job.allow(7)
-        await job.until(lambda: job.group.best_step == 7)
+        await job.until(lambda: job.group.progress.best_step == 7)
         assert await job.kill() == 6
         await job.train(20)
-        await job.until(lambda: job.group.checkpoints)
+        await job.until(lambda: job.group.stored.checkpoints)
         assert (job.outcomes(), job.saved_weights()) == ([(6, 1, 0, "differs")], {6: 21})
 
     play(story, env={"FORGETS": "1"}, snapshot_every_steps=2)
@@ -200,7 +202,7 @@ def test_a_sketch_moves_with_the_only_node(play: Play) -> None:
     async def story(job: Job) -> None:
         job.allow(10**6)
         await job.local.coordinator.grant(Grant((NodePlace(1, "n1"),), draining=frozenset({0})), 1)
-        await job.until(lambda: job.group.generation == 1 and job.group.training)
+        await job.until(lambda: job.group.generation.number == 1 and job.group.generation.training)
         assert [(each.verification, each.verification_steps) for each in job.group.verification.resumes] == [("exact", 1)]
         assert "0 steps lost" in job.events(EventReason.RESTORING)
 
@@ -211,7 +213,7 @@ def test_a_step_that_fails_when_repeated_costs_nothing(play: Play) -> None:
     async def story(job: Job) -> None:
         assert await job.kill() == 2
         await job.train(4)
-        assert (job.outcomes(), len(job.group.failures)) == ([(3, 0, 0, "unverified")], 1)
+        assert (job.outcomes(), len(job.group.history.failures)) == ([(3, 0, 0, "unverified")], 1)
         assert "FileExistsError" in job.events(EventReason.RESTORING)
 
     play(story, env={"ONCE": "1"})
@@ -283,7 +285,7 @@ def test_a_script_that_ends_in_the_repeat_exports_the_newest_state(play: Play, t
         job.allow(4)
         await job.until(lambda: job.group.stage is Stage.ENDED)
         assert (tmp_path / "work" / "exported").read_text() == "6.0"
-        assert (job.group.reason, len(job.group.failures)) == ("Completed", 1)
+        assert (job.group.result.reason, len(job.group.history.failures)) == ("Completed", 1)
 
     script = SCRIPT.replace("while run.steps <", 'while not os.path.exists("stop") and run.steps <')
     play(story, script=script + EXPORT.format(stage=stage), env={"FORGETS": "1", "STEPS": "3"})

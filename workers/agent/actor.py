@@ -66,7 +66,7 @@ from workers.policy.actions import (
     Unstage,
 )
 from workers.policy.checkpoint_actions import RequestCheckpoint, SeparateReplicas, Unpin
-from workers.policy.group import Found, SavedGroup, Stamp
+from workers.policy.saved_group import Found, SavedGroup, Stamp
 from workers.system.background import BackgroundTasks, in_thread
 
 REPORTING = (StopRanks, LaunchRanks, AllowRestore, Adopt)  # short orders that change the status of all nodes at once

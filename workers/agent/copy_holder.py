@@ -30,7 +30,7 @@ from workers.contract.agent_messages import AgentStatus, CopyStatus
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import NodePlace
 from workers.contract.orders import AbandonShare, Adopt, AgentOrder, Close, WriteShare
-from workers.policy.group import Found, SavedGroup, Stamp
+from workers.policy.saved_group import Found, SavedGroup, Stamp
 from workers.state.copy_store import CopyStore
 from workers.state.inbox import Inbox
 from workers.state.lifeline import LifelineWatch

@@ -452,7 +452,7 @@ class GroupReport:
     ranks: tuple[RankReport, ...] = ()  # empty: keep the last ones; a large job sends them seldom
     step: int | None = None  # newest step finished by every rank
     best_step: int | None = None
-    counted_step: int | None = None  # see ``Group``
+    counted_step: int | None = None  # see ``StepProgress``
     longest_pause: float = 0.0  # longest harmless time between two steps, seconds
     metrics: Annotated[dict[ShortText, Metric], _RECORDS] = field(default_factory=dict)  # newest metrics of the first and the last rank
     failures: Annotated[tuple[Failure, ...], Limits(10_000)] = ()

@@ -67,9 +67,10 @@ from workers.policy.actions import (
 from workers.policy.checkpoint_actions import Task
 from workers.policy.checkpoint_schedule import save_progress
 from workers.policy.checkpointing import committing
-from workers.policy.group import REPEAT_S, AgentSeen, Group, Note, Observation, Stage
+from workers.policy.group import REPEAT_S, Group, Stage
 from workers.policy.lineup import node_report
 from workers.policy.locating import plan_fetches
+from workers.policy.observation import AgentSeen, Note, Observation
 from workers.policy.own_checkpoints import find_rejected
 from workers.system.clock import StallDetector, SteadyClock
 
@@ -205,7 +206,7 @@ class Coordinator:
         """Find or create the agents, restore the newest saved state, and lead with a higher term."""
         found = await self.agents.find(lambda: self.shell.end_request is not None)
         self.clock.reach(self.shell.take_over(found.values(), self.clock.now()))
-        if self._isolation.problem and self.group.outcome is None:
+        if self._isolation.problem and self.group.result.outcome is None:
             outcome = Outcome.LOST if self._isolation.is_transient else Outcome.FAILED
             self.shell.group = self.group.close(self.clock.now(), outcome, Reason.CANNOT_START, self._isolation.problem)
         await self.agents.lead(self.shell.term, found)
@@ -256,7 +257,9 @@ class Coordinator:
         spec = self.group.spec
         hosts = tuple(sorted({address for a in self._observation().agents if a.status for address in a.status.addresses}))
         has_state = action.restore.source != Source.NONE
-        files = PrepareFiles(action.generation, has_state, find_rejected(self.group.failures), self.group.protection.needs_resume_arguments)
+        files = PrepareFiles(
+            action.generation, has_state, find_rejected(self.group.history.failures), self.group.protection.needs_resume_arguments
+        )
         rendezvous, arguments = await asyncio.gather(
             self.agents.call_one(spec.lineup[0], OpenRendezvous(action.generation, hosts)), self.agents.call_one(spec.lineup[0], files)
         )
@@ -285,7 +288,7 @@ class Coordinator:
         trusting.update(status.incarnation for index, status in answers.items() if status.generation == orders[index].generation)
 
     async def _fetch(self, action: FetchState) -> None:
-        if action.generation == self.group.generation:
+        if action.generation == self.group.generation.number:
             plan = plan_fetches(self.group, self._observation())
             orders = {id(own): FetchParts(action.generation, own) for own in plan.values()}  # after a resize, all nodes get the same
             await self.agents.call_each({index: orders[id(own)] for index, own in plan.items()})
@@ -294,7 +297,7 @@ class Coordinator:
         shared = await self.agents.call(ShareFiles(order.generation))
         failed = next((result for result in shared.values() if result.problem), None)
         result = failed if failed is not None else await self.agents.call_one(self.group.spec.lineup[0], order)
-        if order.generation == self.group.generation:
+        if order.generation == self.group.generation.number:
             self._outputs = result
 
     # called by the server
@@ -334,7 +337,7 @@ class Coordinator:
     async def drill(self, fault: str, rank: int) -> str:
         """Inject a fault and return what was done. Raises ValueError if that is not possible now."""
         if fault == "corrupt_checkpoint":
-            return await self.checkpoints.corrupt_newest(self.group.damaged)
+            return await self.checkpoints.corrupt_newest(self.group.stored.damaged)
         try:
             index, (message, status) = await self._ask_agent_of(rank, Drill(fault, rank))
         except RayActorError:

@@ -31,9 +31,11 @@ from workers.coordinator.agent_actors import find_holders, kill_holder, make_age
 from workers.coordinator.arguments import Pickled
 from workers.coordinator.clock_offsets import Offset, on_our_clock
 from workers.coordinator.shell import FIND_S, patience
-from workers.policy.group import AgentSeen, Found, Group, Note, SavedGroup, Stamp
+from workers.policy.group import Group
 from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
 from workers.policy.lost_nodes import RANKS_END_S
+from workers.policy.observation import AgentSeen, Note
+from workers.policy.saved_group import Found, SavedGroup, Stamp
 from workers.system.background import in_thread
 from workers.system.clock import SteadyClock
 from workers.system.processes import is_only_machine, sweep

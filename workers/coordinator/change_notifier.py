@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from workers.policy.group import Group
+from workers.policy.group_phase import describe_phase
 
 
 class ChangeNotifier:
@@ -16,8 +17,8 @@ class ChangeNotifier:
         self._more = asyncio.Event()
 
     def look(self, group: Group) -> None:
-        recovered = sum(i.recovered_at is not None for i in group.incidents)
-        known = (group.shown[0], group.generation, len(group.incidents), recovered, group.roster)
+        recovered = sum(i.recovered_at is not None for i in group.history.incidents)
+        known = (describe_phase(group)[0], group.generation.number, len(group.history.incidents), recovered, group.roster)
         if known != self._known:
             self._known = known
             self.count += 1

@@ -66,7 +66,7 @@ class Listing:
     @property
     def last_step(self) -> LastStep | None:
         """No recovery waits for it. Without it, the incident's figures are still lower bounds."""
-        read = self._last_steps.get(self.group().generation)
+        read = self._last_steps.get(self.group().generation.number)
         return read.result() if read and read.done() and not read.exception() else None
 
     def keep_up(self) -> None:
@@ -74,14 +74,14 @@ class Listing:
         group = self.group()
         if group.stage not in USED_IN:
             self.found = self.problem = None
-        if group.stage in (Stage.TRAINING, Stage.CLOSING) and group.generation != self._swept_generation:
-            self._swept_generation = group.generation  # if this fails, the next generation tries again
-            start_thread(remove_bases, self.spec.storage_url, self.spec.attempt, group.generation)
-        if needs_last_step(group) and group.generation not in self._last_steps:
-            before = (self.spec.attempt, group.generation)
-            self._last_steps = {group.generation: start_thread(lambda: History(self.spec.storage_url, before).last_step())}
-        if group.kept_step is not None:
-            self._mark(mark_kept, group.kept_step)
+        if group.stage in (Stage.TRAINING, Stage.CLOSING) and group.generation.number != self._swept_generation:
+            self._swept_generation = group.generation.number  # if this fails, the next generation tries again
+            start_thread(remove_bases, self.spec.storage_url, self.spec.attempt, group.generation.number)
+        if needs_last_step(group) and group.generation.number not in self._last_steps:
+            before = (self.spec.attempt, group.generation.number)
+            self._last_steps = {group.generation.number: start_thread(lambda: History(self.spec.storage_url, before).last_step())}
+        if group.stored.kept_step is not None:
+            self._mark(mark_kept, group.stored.kept_step)
         for rollback in group.protection.rollbacks:
             self._mark(mark_abandoned, rollback)
 
@@ -99,7 +99,7 @@ class Listing:
         found, past, refused, problem, run_ended = None, -1, None, None, None
         try:
             spec = replace(self.spec, owns_folder=self.group().spec.owns_folder)
-            listed = await in_thread(read_catalog, spec, self.group().generation, self.group().protection, limit_s=READ_S)
+            listed = await in_thread(read_catalog, spec, self.group().generation.number, self.group().protection, limit_s=READ_S)
             run_ended = await in_thread(read_outcome, self.spec.storage_url, self.spec.job_id, limit_s=READ_S)
             if spec.inherits is not None:
                 self.after_rollbacks = await in_thread(first_after_rollbacks, spec.storage_url, limit_s=READ_S)
@@ -120,11 +120,18 @@ class Listing:
     async def leave_outcome(self) -> None:
         """Store the outcome, in case the cluster is lost before the server learns it. Only logs errors."""
         group = self.group()
-        if group.outcome not in FINAL_OUTCOMES:
+        if group.result.outcome not in FINAL_OUTCOMES:
             return
         spec, sheet = self.spec, timesheet(group, group.books.until)
         ended = RunEnded(
-            spec.job_id, spec.attempt, group.generation, group.outcome, Reason(group.reason), group.message, group.ended_at, sheet
+            spec.job_id,
+            spec.attempt,
+            group.generation.number,
+            group.result.outcome,
+            Reason(group.result.reason),
+            group.result.message,
+            group.result.ended_at,
+            sheet,
         )
         try:
             await in_thread(require_mounted, spec.storage_url, group.spec.owns_folder, limit_s=READ_S)

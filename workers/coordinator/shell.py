@@ -18,14 +18,17 @@ from workers.policy.actions import Action, AllowRestore, Launch, Regroup, Restar
 from workers.policy.checkpoint_schedule import save_progress
 from workers.policy.copy_holding import correct_safe_steps
 from workers.policy.counted_steps import job_step, resumed_step
-from workers.policy.group import AgentSeen, Decision, EndRequest, Found, Group, Observation, SavedGroup, new_group, ranks_of
+from workers.policy.group import Decision, Group, new_group
+from workers.policy.group_phase import describe_phase
+from workers.policy.group_state import EndRequest
 from workers.policy.lineup import node_report
+from workers.policy.observation import AgentSeen, Observation, ranks_of
 from workers.policy.restart import decide_group
+from workers.policy.saved_group import Found, SavedGroup
 from workers.policy.shutdowns import have_all_ranks_ended
 
 KEEPERS = 8
 RANKS_PER_SECOND = 256  # in reports to the server, on average
-_PROGRESS = ("books", "best_step", "counted_step", "longest_pause")  # these change too often to save each change
 BOOKS_S = 60.0  # between saves, if only steps and books change
 TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
 FIND_S = 60.0  # the same for a new group, or while an agent may know a newer state
@@ -52,10 +55,12 @@ def patience(found: Collection[Found], missing: Collection[int], ending: bool, k
 
 
 def _with_progress_of(saved: Group, group: Group) -> Group:
+    """Return the group with the saved values of what changes too often to save each change."""
     later, saved_later = group.protection.later_stage, saved.protection.later_stage
     if later and saved_later:
         group = group.with_protection(later_stage=replace(later, step=saved_later.step))
-    return replace(group, **{name: getattr(saved, name) for name in _PROGRESS})
+    progress = replace(saved.progress, reports_steps=group.progress.reports_steps)
+    return replace(group, books=saved.books, progress=progress)
 
 
 def _to_keep(group: Group) -> Group:
@@ -82,13 +87,15 @@ class Shell:
         """Continue from the newest state, with a higher term. Return the time to which the clock must advance: deadlines in that state
         use the clock of the previous coordinator."""
         kept, outdated = _newest(found, self._most_keepers)
-        self._takeover_generation = kept.group.generation if kept else None
+        self._takeover_generation = kept.group.generation.number if kept else None
         known = max((term for one in found for term in (one.term, one.stamp[0])), default=0)
         self.term = max(known + 1, int(now))  # the clock keeps terms growing even if no agent remembers them
-        group = replace(kept.group if kept else self.group, next_seq=self.term * TERM_NUMBERS)
+        group = kept.group if kept else self.group
+        group = group.with_log(next_seq=self.term * TERM_NUMBERS)
         now = max(now, kept.at) if kept else now
-        if outdated and group.outcome is None:
-            group = replace(group, is_outdated=True, generation=max(group.generation, *(one.status.generation for one in found)))
+        if outdated and group.result.outcome is None:
+            newest = max(group.generation.number, *(one.status.generation for one in found))
+            group = group.with_generation(number=newest).with_result(is_outdated=True)
             group = group.close(now, Outcome.LOST, Reason.NODE_LOST, STATE_LOST)
         elif kept is not None:
             group = group.say(now, EventReason.COMPONENT_RESTARTED, "a new coordinator took over")
@@ -171,20 +178,20 @@ class Shell:
         if interval_s <= 1 or phase is GroupPhase.ENDED:
             return True
         last, at = self._ranks_reported
-        if (phase, self.group.generation) == last and now - at < interval_s:
+        if (phase, self.group.generation.number) == last and now - at < interval_s:
             return False
-        self._ranks_reported = (phase, self.group.generation), now
+        self._ranks_reported = (phase, self.group.generation.number), now
         self.version += 1  # the server may have seen this version without ranks
         return True
 
     def report(self, seen: Observation, now: float, stored: bool = False) -> GroupReport:
         """``stored``: the caller stores the report, and keeps the ranks that it has if there are none."""
         group = self.group
-        phase, message = group.shown
+        phase, message = describe_phase(group)
         ranks = ranks_of(group, seen)
         steps = [job_step(r, group.protection.starts.counts_from_zero) for r in ranks]
         restore = group.restore
-        is_restored = restore is not None and (group.reports_steps or restore.source != Source.NONE)
+        is_restored = restore is not None and (group.progress.reports_steps or restore.source != Source.NONE)
         listed = (*(ranks or group.ranks), *group.serving) if not stored or self._reports_ranks(phase, now) else ()
         if group.spec.processes > RANKS_PER_SECOND:  # the server does not use these megabytes
             listed = tuple(replace(r, tail="") if r.tail else r for r in listed)
@@ -193,31 +200,31 @@ class Shell:
             job_id=group.spec.job_id,
             attempt=group.spec.attempt,
             version=self.term * TERM_NUMBERS + self.version,
-            generation=group.generation,
+            generation=group.generation.number,
             phase=phase,
-            reason=group.reason,
-            message=message if group.storage_wait else group.message or message,
+            reason=group.result.reason,
+            message=message if group.storage_wait else group.result.message or message,
             waits_for_storage=group.storage_wait is not None,
             ranks=correct_safe_steps(group, listed),
             step=min((s for s in steps if s), default=None) if steps and all(steps) else None,
-            best_step=group.best_step,
-            counted_step=group.counted_step,
-            longest_pause=group.longest_pause,
+            best_step=group.progress.best_step,
+            counted_step=group.progress.counted_step,
+            longest_pause=group.progress.longest_pause,
             metrics={name: value for status in statuses for name, value in status.metrics.items()},
-            failures=group.failures,
-            incidents=group.incidents,
-            events=group.events,
-            checkpoints=group.checkpoints,
-            pruned=group.pruned,
-            checks=group.checks,
+            failures=group.history.failures,
+            incidents=group.history.incidents,
+            events=group.log.events,
+            checkpoints=group.stored.checkpoints,
+            pruned=group.stored.pruned,
+            checks=group.stored.checks,
             saving=save_progress((*seen.agents, *seen.others)),
             started_at=group.started_at,
             resumed_step=restore.step if restore and is_restored else resumed_step(group, ranks),
             restored_from=restore.source if restore else Source.NONE,
-            outcome=group.outcome if phase == GroupPhase.ENDED else None,
+            outcome=group.result.outcome if phase == GroupPhase.ENDED else None,
             checkpoint_step=group.checkpoint_step,
-            unsaved=group.unsaved,
-            ended_at=group.ended_at,
+            unsaved=group.result.unsaved,
+            ended_at=group.result.ended_at,
             nodes=node_report(group) if self.term else None,
             timesheet=timesheet(group, now) if self.term else None,
             run_ended=seen.run_ended,
@@ -228,4 +235,4 @@ class Shell:
             resumes=group.verification.resumes,
             protection=group.protection if self.term else None,
         )
-        return report.without_history() if group.is_outdated else report
+        return report.without_history() if group.result.is_outdated else report

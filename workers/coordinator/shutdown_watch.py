@@ -9,7 +9,8 @@ import ray
 from workers.checkpoint.outcome import write_last_report
 from workers.checkpoint.owner import require_mounted
 from workers.contract.messages import GroupReport, Outcome
-from workers.policy.group import Group, Shutdown
+from workers.policy.group import Group
+from workers.policy.observation import Shutdown
 from workers.system.background import Calls
 from workers.system.clock import SteadyClock
 from workers.system.shutdown_notices import TIMEOUT_S, connected_notices
@@ -46,7 +47,11 @@ class ShutdownWatch:
             await self._calls.make(_store_report, group, report, limit_s=WRITE_S)
         except Exception as error:  # the next attempt finds the checkpoint anyway
             _log.warning("the last report could not be written to storage: %r", error)
-        is_saved = group.outcome is not Outcome.LOST and group.unsaved is None and (group.may_hold_state or group.spec.inherits is None)
+        is_saved = (
+            group.result.outcome is not Outcome.LOST
+            and group.result.unsaved is None
+            and (group.may_hold_state or group.spec.inherits is None)
+        )
         try:
             await self._calls.make(connected_notices().confirm_end, group.spec.key, is_saved, limit_s=TIMEOUT_S)
         except Exception as error:

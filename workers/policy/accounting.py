@@ -16,7 +16,8 @@ from workers.contract.protection import LaterStage
 from workers.contract.timesheet import Bucket, Timesheet
 from workers.policy.causes import Cause
 from workers.policy.counted_steps import resumed_step
-from workers.policy.group import Books, Group, Stage
+from workers.policy.group import Group, Stage
+from workers.policy.group_state import Books
 
 RANKS_RUN = frozenset({Stage.LAUNCHING, Stage.TRAINING, Stage.ENDING})
 LAST_STAGES = frozenset({Stage.FINISHING, Stage.ENDING, Stage.SAVING, Stage.CLOSING, Stage.ENDED})
@@ -40,7 +41,7 @@ def keep_books(group: Group, now: float) -> Group:
         books = _book_start(group, books, now)
     if group.ranks and group.ranks[0].generation == books.generation:
         books = _book_steps(group, books, now)
-        for restart in group.rank_restarts:
+        for restart in group.generation.rank_restarts:
             if restart.incident.cause == Cause.HANG:  # unlike a dead serving rank, a frozen one holds up the others
                 books = _settle(books, restart.decided_at, now, {Bucket.RECOVERY: 1.0})
         if group.stage is Stage.ENDING and any(r.phase is RankPhase.EVAL for r in group.ranks):  # no step may follow to report it
@@ -58,14 +59,14 @@ def _count_drill(group: Group, books: Books) -> Books:
     lost_s = sum(books.seconds.get(bucket, 0.0) - group.books.seconds.get(bucket, 0.0) for bucket in lost)
     if not lost_s:
         return books
-    earlier = [incident for incident in group.incidents if incident.at <= books.until]
+    earlier = [incident for incident in group.history.incidents if incident.at <= books.until]
     cause = max(earlier, key=lambda incident: incident.at, default=None)
     return replace(books, drill_s=books.drill_s + lost_s) if cause and cause.drill else books
 
 
 def set_preparing(group: Group, preparing: str, now: float) -> Group:
     """Record what a node prepares. Before the first ranks, that has its own bucket; later it is part of a recovery or a move."""
-    if bool(preparing) != bool(group.preparing) and group.generation < group.spec.first_generation and not group.books.closed:
+    if bool(preparing) != bool(group.preparing) and group.generation.number < group.spec.first_generation and not group.books.closed:
         group = replace(group, books=_settle(group.books, now, now, {_pending(group, group.books): 1.0}))
     return group if preparing == group.preparing else replace(group, preparing=preparing)
 
@@ -89,7 +90,7 @@ def _settle(books: Books, until: float, now: float, shares: dict[Bucket, float])
 
 def _interruptions(group: Group) -> list[Incident]:
     """Return the incidents that ended a generation."""
-    return [incident for incident in group.incidents if not incident.number]
+    return [incident for incident in group.history.incidents if not incident.number]
 
 
 def _gap(group: Group, books: Books, generation: int) -> Bucket:
@@ -118,8 +119,10 @@ def _book_start(group: Group, books: Books, now: float) -> Books:
 def _book_unmeasured(group: Group, books: Books, now: float) -> Books:
     """Settle a generation that is over, if its script reports no steps."""
     ranks, generation = group.ranks, group.ranks[0].generation
-    runs = generation == group.generation and group.stage in RANKS_RUN
-    never_steps = not group.reports_steps or (not books.best_step and all(r.exit_code == 0 or r.restored_at is None for r in ranks))
+    runs = generation == group.generation.number and group.stage in RANKS_RUN
+    never_steps = not group.progress.reports_steps or (
+        not books.best_step and all(r.exit_code == 0 or r.restored_at is None for r in ranks)
+    )
     if runs or not never_steps:
         return books
     ended_at = next((i.at for i in _interruptions(group) if i.generation == generation), max(r.ended_at or now for r in ranks))
@@ -147,7 +150,7 @@ def _last_verification_step(group: Group, books: Books) -> int:
     """Return the last step to book as verification, or 0.
 
     Every start pays for a slow first step, so that stays in its bucket. The step after the repeated ones is booked in its place."""
-    newest = group.restore.newest_step if group.restore and books.generation == group.generation else None
+    newest = group.restore.newest_step if group.restore and books.generation == group.generation.number else None
     return 0 if newest is None else newest + 1
 
 
@@ -173,7 +176,7 @@ def _book_later_stage(group: Group, books: Books, later: LaterStage, now: float)
 
 def _follows_count(group: Group, books: Books) -> bool:
     """Return whether counted steps continue the numbers of earlier generations."""
-    highest = max(group.counted_step or 0, group.protection.starts.highest_lost_step)
+    highest = max(group.progress.counted_step or 0, group.protection.starts.highest_lost_step)
     return resumed_step(group, group.ranks) is not None and highest >= books.best_step
 
 
@@ -207,21 +210,21 @@ def _step_shares(ranks: tuple[RankReport, ...], settled: dict[int, StepTimes]) -
 
 def _pending(group: Group, books: Books) -> Bucket:
     """Return the most likely bucket of the time that is not settled yet."""
-    if group.preparing and group.generation < group.spec.first_generation and not group.spec.follows_failure:
+    if group.preparing and group.generation.number < group.spec.first_generation and not group.spec.follows_failure:
         return Bucket.PREPARING
-    if group.outcome is Outcome.LOST or any(incident.generation >= group.generation for incident in _interruptions(group)):
+    if group.result.outcome is Outcome.LOST or any(incident.generation >= group.generation.number for incident in _interruptions(group)):
         return Bucket.RECOVERY
-    ranks = [r for r in group.ranks if r.generation == group.generation]
-    if not ranks or books.generation < group.generation:
-        gap = _gap(group, books, group.generation)
-        if ranks and not group.reports_steps and group.counted_step is None:
+    ranks = [r for r in group.ranks if r.generation == group.generation.number]
+    if not ranks or books.generation < group.generation.number:
+        gap = _gap(group, books, group.generation.number)
+        if ranks and not group.progress.reports_steps and group.progress.counted_step is None:
             return Bucket.UNMEASURED
         return Bucket.FIRST_STEP if gap is Bucket.STARTUP and any(r.restored_at for r in ranks) else gap
     if group.stage is not Stage.TRAINING:
         return Bucket.ENDING if group.stage in LAST_STAGES else Bucket.MOVING
     if group.later_stage:
         return Bucket.UNMEASURED
-    again = Bucket.REPEATED_STEPS if group.reports_steps or _follows_count(group, books) else Bucket.UNMEASURED
+    again = Bucket.REPEATED_STEPS if group.progress.reports_steps or _follows_count(group, books) else Bucket.UNMEASURED
     stepping = again if books.step < books.best_step else Bucket.PRODUCTIVE
     if books.step < _last_verification_step(group, books):
         stepping = Bucket.VERIFICATION

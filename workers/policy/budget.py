@@ -91,9 +91,9 @@ def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, Stop | No
         return group, Stop(FINAL_REASONS[verdict.cause], "")
     restart = group.spec.restart
     failure, pause_s = _assess_failure(group, now, verdict)
-    failures = trim_failures((*(f for f in group.failures if now - f.at <= restart.window_s), failure), restart)
-    repeats = _count_same(failures) if group.reports_steps else _count_quick(failures, verdict)
-    charged = replace(group, failures=failures, not_before=now + max(pause_s, back_off(repeats)))
+    failures = trim_failures((*(f for f in group.history.failures if now - f.at <= restart.window_s), failure), restart)
+    repeats = _count_same(failures) if group.progress.reports_steps else _count_quick(failures, verdict)
+    charged = group.with_history(failures=failures, not_before=now + max(pause_s, back_off(repeats)))
     if verdict.kind == FailureClass.USER and restart.max_user_errors == "auto":
         return charged, _judge_user_error(group, verdict)
     if verdict.kind in (FailureClass.USER, FailureClass.OUT_OF_MEMORY):
@@ -106,7 +106,7 @@ def charge(group: Group, now: float, verdict: Verdict) -> tuple[Group, Stop | No
 
 def _assess_failure(group: Group, now: float, verdict: Verdict) -> tuple[Failure, int]:
     """Return its record, and the seconds that a second try should wait."""
-    failure = Failure(now, verdict.kind, verdict.cause.value, shorten_signature(verdict.signature), group.reached_step)
+    failure = Failure(now, verdict.kind, verdict.cause.value, shorten_signature(verdict.signature), group.progress.reached_step)
     failure = replace(failure, is_drill=verdict.drill is not None, is_excused=verdict.from_outside or _may_be_outage(group, verdict))
     blamed = group.report_of(verdict.rank)
     is_sigstop = verdict.cause == Cause.HANG and verdict.kind == FailureClass.INFRASTRUCTURE
@@ -116,7 +116,7 @@ def _assess_failure(group: Group, now: float, verdict: Verdict) -> tuple[Failure
     lacks_room = verdict.kind in (FailureClass.OUT_OF_MEMORY, FailureClass.DISK_FULL) and not verdict.drill
     if not (is_error or lacks_room) or blamed is None or blamed.serves:
         return failure, 0
-    step = blamed.step or (group.reached_step if blamed.has_stepped_down else None)  # other ranks may be ahead
+    step = blamed.step or (group.progress.reached_step if blamed.has_stepped_down else None)  # other ranks may be ahead
     return replace(failure, rerun_step=step), choose_pause(group, blamed, now) if is_error else 0
 
 
@@ -148,11 +148,11 @@ def _since_progress(failures: Sequence[Failure], step: int | None) -> Sequence[F
 def _judge_user_error(group: Group, verdict: Verdict) -> Stop | None:
     """Allow one more try if the job has trained since its last error, and would resume. ``group`` lacks the new failure."""
     reason = USER_REASONS.get(verdict.cause, Reason.USER_ERROR)
-    step = group.reached_step or 0
+    step = group.progress.reached_step or 0
     first_step = group.spec.origin.step if group.spec.origin else 0
     if verdict.cause not in ERRORS or step <= first_step:
         return Stop(reason, "")
-    errors = [f for f in group.failures if f.kind == FailureClass.USER and f.cause in ERRORS]
+    errors = [f for f in group.history.failures if f.kind == FailureClass.USER and f.cause in ERRORS]
     here = [f for f in errors if (f.step or 0) >= step]
     if len(here) > 1:
         return Stop(reason, f"a third try got no further; `keepstep incidents {group.spec.job_id}` has the first error")
@@ -177,8 +177,8 @@ def _would_resume(group: Group) -> bool:
 
 def _check_budget(group: Group, verdict: Verdict) -> Stop | None:
     price, spec = TABLE[verdict.kind], group.spec
-    spent = count_spent(group.failures, price.paid_by, spec.restart, group.reached_step)
-    budget, same = price.budget(spec.restart), _count_same(group.failures)
+    spent = count_spent(group.history.failures, price.paid_by, spec.restart, group.progress.reached_step)
+    budget, same = price.budget(spec.restart), _count_same(group.history.failures)
     if spent > budget and verdict.kind == FailureClass.USER:
         return Stop(USER_REASONS.get(verdict.cause, Reason.USER_ERROR), f"the script has failed {spent} times" if budget else "")
     if spent > budget:
@@ -189,18 +189,18 @@ def _check_budget(group: Group, verdict: Verdict) -> Stop | None:
 
 
 def _knows_progress(group: Group, verdict: Verdict) -> bool:
-    return group.expects_steps or TABLE[verdict.kind].without_steps or (verdict.cause == Cause.HANG and group.counted_step != 0)
+    return group.expects_steps or TABLE[verdict.kind].without_steps or (verdict.cause == Cause.HANG and group.progress.counted_step != 0)
 
 
 def _blame_script(group: Group, verdict: Verdict) -> Stop | None:
     """End a job whose crash or hang has outlasted an attempt. The server gives the next attempt other nodes if it can."""
-    if verdict.cause not in CRASHES or group.failures[-1].is_excused:
+    if verdict.cause not in CRASHES or group.history.failures[-1].is_excused:
         return None
-    failures = tuple(f for f in group.failures if not (f.is_drill or f.is_excused))
+    failures = tuple(f for f in group.history.failures if not (f.is_drill or f.is_excused))
     same = _count_same(failures)
     if _knows_progress(group, verdict) and same > TABLE[verdict.kind].same:
         return Stop(Reason.NO_PROGRESS, f"the same failure occurred {same} times in a row without a new step, also in a new attempt")
-    similar = sum((f.kind, f.cause) == (verdict.kind, verdict.cause) for f in _since_progress(failures, group.reached_step))
+    similar = sum((f.kind, f.cause) == (verdict.kind, verdict.cause) for f in _since_progress(failures, group.progress.reached_step))
     if similar > max(CRASH_BUDGET, group.spec.restart.max_infrastructure) + 1:
         return Stop(Reason.NO_PROGRESS, f"such a failure occurred {similar} times without a new step")
     return None
@@ -209,7 +209,7 @@ def _blame_script(group: Group, verdict: Verdict) -> Stop | None:
 def _may_be_outage(group: Group, verdict: Verdict) -> bool:
     """Return whether a script that has trained lost a connection, or waits for a disk. An outage does that on every node."""
     blamed = group.report_of(verdict.rank)
-    return group.reached_step is not None and blamed is not None and (secondary(blamed) or blamed.os_state == WAITS_FOR_DISK)
+    return group.progress.reached_step is not None and blamed is not None and (secondary(blamed) or blamed.os_state == WAITS_FOR_DISK)
 
 
 def back_off(same: int) -> float:

@@ -119,7 +119,7 @@ class BytesRead:
     damage: str | None
     seconds: float
     found: tuple[CheckpointFound, ...] = ()
-    kept_steps: frozenset[int] = frozenset()  # ``Group.kept_step`` of all attempts
+    kept_steps: frozenset[int] = frozenset()  # ``CheckpointInventory.kept_step`` of all attempts
 
 
 @dataclass(frozen=True)

@@ -30,10 +30,10 @@ def to_prune(
     if newest in abandoned:
         return ()
     found = [c for c in found if not group.has_abandoned(c)]
-    damaged = group.damaged | {c.url for c in found if c.problem is not None and c.problem.why is Unfit.DAMAGED}
-    restoring = None if group.training or group.restore is None else group.restore.url  # training ranks no longer need it
+    damaged = group.stored.damaged | {c.url for c in found if c.problem is not None and c.problem.why is Unfit.DAMAGED}
+    restoring = None if group.generation.training or group.restore is None else group.restore.url  # training ranks no longer need it
     ways_back = _find_ways_back(group, [c for c in found if c.manifest and c.url not in damaged], older)
-    in_use = {restoring, *ways_back, *_find_kept(found, {*kept_steps, group.kept_step})}
+    in_use = {restoring, *ways_back, *_find_kept(found, {*kept_steps, group.stored.kept_step})}
     removed = to_remove([c.url for c in found if c.manifest], group.spec.checkpoint.keep_last, {newest}, in_use, damaged)
     # Older folders without a manifest are left from an interrupted write or removal.
     behind = next((index for index, c in enumerate(found) if c.url == newest), len(found))

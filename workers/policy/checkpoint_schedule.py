@@ -8,8 +8,9 @@ from collections.abc import Iterable, Sequence
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import RankReport, SaveProgress
 from workers.policy.checkpoint_interval import auto_interval
-from workers.policy.group import AgentSeen, Group
+from workers.policy.group import Group
 from workers.policy.heartbeats import heartbeat_s
+from workers.policy.observation import AgentSeen
 
 LEAD_HEARTBEATS = 2  # request a step this far ahead: one for the age of the reports, one for the request to reach every rank
 RETRY_S, RETRY_MAX_S = 10.0, 600.0
@@ -44,8 +45,8 @@ def step_to_ask(group: Group, ranks: Sequence[RankReport], asked: tuple[int, int
     if every is None or not steps or len(steps) < group.spec.world_size:
         return None
     begun = group.started_at or max(r.first_step_at or now for r in ranks)
-    last = group.checkpoints[-1].committed_at if group.checkpoints else begun
-    if now - last < every or (asked[0] == group.generation and min(steps) <= asked[1]):
+    last = group.stored.checkpoints[-1].committed_at if group.stored.checkpoints else begun
+    if now - last < every or (asked[0] == group.generation.number and min(steps) <= asked[1]):
         return None
     return step_ahead(ranks)
 
@@ -79,7 +80,7 @@ def has_restart_cost_checkpoint(group: Group) -> bool:
     if restore is None or restore.url is not None or not isinstance(every, int):
         return False
     due = restore.reached_step // every * every
-    return due > (group.checkpoint_step or group.spec.committed_step) and group.checkpointing.asked[0] < group.generation
+    return due > (group.checkpoint_step or group.spec.committed_step) and group.checkpointing.asked[0] < group.generation.number
 
 
 def interval(group: Group, now: float) -> float | None:
@@ -88,7 +89,7 @@ def interval(group: Group, now: float) -> float | None:
     fixed = None if policy.every_seconds == "auto" else policy.every_seconds
     if "auto" not in (policy.every_steps, policy.every_seconds):
         return fixed
-    failures = [f for f in group.failures if f.at > now - group.spec.restart.window_s and not f.is_drill]
+    failures = [f for f in group.history.failures if f.at > now - group.spec.restart.window_s and not f.is_drill]
     begun = min([f.at for f in failures] + [group.started_at if group.started_at is not None else now])
-    auto = auto_interval([c.write_seconds for c in group.checkpoints], now - begun, len(failures))
+    auto = auto_interval([c.write_seconds for c in group.stored.checkpoints], now - begun, len(failures))
     return auto if fixed is None else min(auto, fixed)

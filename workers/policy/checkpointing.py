@@ -36,7 +36,8 @@ from workers.policy.checkpoint_actions import (
 from workers.policy.checkpoint_retention import count_older, to_prune
 from workers.policy.checkpoint_schedule import common_pin, has_restart_cost_checkpoint, pause, step_to_ask, storage_pause
 from workers.policy.divergence import is_nan_in_doubt
-from workers.policy.group import KEPT_RECORDS, Group, Observation, Stage
+from workers.policy.group import KEPT_RECORDS, Group, Stage
+from workers.policy.observation import Observation
 from workers.policy.repeating import has_hold_cost_checkpoint, is_only_held
 from workers.policy.replicas import UNCOMPARED, is_uncompared
 
@@ -47,7 +48,7 @@ LAST_TRIES = 3  # for the final checkpoint, because the write itself may be what
 
 def committing(group: Group) -> int | None:
     """Return the generation that may commit now. After a failure none may, because the next generation may restore an older step."""
-    return group.generation if group.stage in COMMITS_IN else None
+    return group.generation.number if group.stage in COMMITS_IN else None
 
 
 def busy(seen: Observation) -> bool:
@@ -61,7 +62,7 @@ def busy(seen: Observation) -> bool:
 def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Action, ...]]:
     """Return the next action for the pinned step or the newest checkpoint. If both are done, request another checkpoint."""
     statuses = [a.status for a in seen.agents if a.status is not None]
-    leaves_soon = group.move is not None and not group.move.save
+    leaves_soon = group.generation.move is not None and not group.generation.move.save
     if group.stage is not Stage.TRAINING or leaves_soon or not group.stepping or busy(seen) or len(statuses) < len(group.spec.nodes):
         return group, ()
     if is_only_held(group, seen):
@@ -71,17 +72,17 @@ def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Acti
         return _note(group, missed=True), _unpin({step})
     if (trial := _next_trial(group, step)) is not None:
         return group, (trial,)
-    attempted = {(c.generation, c.step) for c in group.checkpoints} | {group.checkpointing.failed}
-    if step is not None and step == group.step_to_keep and (group.generation, step) not in attempted:
-        return group, (SaveCheckpoint(group.generation, step),)
+    attempted = {(c.generation, c.step) for c in group.stored.checkpoints} | {group.checkpointing.failed}
+    if step is not None and step == group.step_to_keep and (group.generation.number, step) not in attempted:
+        return group, (SaveCheckpoint(group.generation.number, step),)
     waits = now < group.checkpointing.retry_at or seen.storage_hangs
     pins = stale if step is None else {step}
-    done = {s for s in pins if (group.generation, s) in attempted or s <= (group.checkpoint_step or 0) or (s == step and waits)}
+    done = {s for s in pins if (group.generation.number, s) in attempted or s <= (group.checkpoint_step or 0) or (s == step and waits)}
     check = next_check(group)
     if done or check is not None:
         return group, (*_unpin(done), *(() if check is None else (check,)))
     if step is not None:
-        return group, (SaveCheckpoint(group.generation, step),)
+        return group, (SaveCheckpoint(group.generation.number, step),)
     if stale:
         return _missed(group, now, min(stale)), _unpin(stale)
     ranks = [r for s in statuses for r in s.ranks if not r.serves]
@@ -90,7 +91,7 @@ def tend(group: Group, seen: Observation, now: float) -> tuple[Group, tuple[Acti
     wanted = None if waits else step_to_ask(group, ranks, group.checkpointing.asked, now, makes_up)
     if wanted is None:
         return group, ()
-    return _note(group, asked=(group.generation, wanted), missed=False), (RequestCheckpoint(wanted),)
+    return _note(group, asked=(group.generation.number, wanted), missed=False), (RequestCheckpoint(wanted),)
 
 
 def _missed(group: Group, now: float, step: int) -> Group:
@@ -100,13 +101,18 @@ def _missed(group: Group, now: float, step: int) -> Group:
     why = "storage is slower than the checkpoint interval, or a rank has dropped or skipped its snapshot"
     if not group.checkpointing.failures:  # or this guess would hide the real error
         group = _say_once(group, now, EventReason.CHECKPOINT_FAILED, f"step {step} was not saved: {why}. KeepStep saves a later step")
-    return _note(group, missed=group.checkpointing.asked != (group.generation, step))
+    return _note(group, missed=group.checkpointing.asked != (group.generation.number, step))
 
 
 def _next_trial(group: Group, pinned: int | None) -> TryRestore | None:
     """Return a restore test for the first checkpoint, or for the next one after a failed test. Its snapshot must still be pinned."""
     newest, state = _newest(group), group.checkpointing
-    if newest is None or state.restores or state.tried == newest.url or (newest.generation, newest.step) != (group.generation, pinned):
+    if (
+        newest is None
+        or state.restores
+        or state.tried == newest.url
+        or (newest.generation, newest.step) != (group.generation.number, pinned)
+    ):
         return None
     return TryRestore(newest.url, newest.step)
 
@@ -120,7 +126,7 @@ def next_check(group: Group) -> ReadBack | None:
 
 
 def _newest(group: Group) -> CheckpointRecord | None:
-    return next((c for c in group.checkpoints[-1:] if not group.has_abandoned(c)), None)
+    return next((c for c in group.stored.checkpoints[-1:] if not group.has_abandoned(c)), None)
 
 
 def _unpin(steps: set[int]) -> tuple[Unpin, ...]:
@@ -160,15 +166,15 @@ def _take_saved(group: Group, seen: Observation, result: Saved, now: float) -> F
     record = result.record
     if parse_base_name(record.url):
         return _note(group, base_generation=record.generation), ()
-    if result.late and group.outcome is None and committing(group) != record.generation:
+    if result.late and group.result.outcome is None and committing(group) != record.generation:
         return group, (Prune((record.url,)),)
     group = _note(group, failures=0, retry_at=0.0, missed=False)
     if group.storage_wait is not None and group.stage in COMMITS_IN:
         group = replace(group, storage_wait=None, since=now)
-    if any(c.url == record.url for c in group.checkpoints):
+    if any(c.url == record.url for c in group.stored.checkpoints):
         return group, ()
     group = group.with_verification(differing_step=group.step_to_keep)  # forget a saved one before its record drops out
-    group = replace(group, checkpoints=(*group.checkpoints, record)[-KEPT_RECORDS:])
+    group = group.with_stored(checkpoints=(*group.stored.checkpoints, record)[-KEPT_RECORDS:])
     size = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
     size += f". Of these, {record.frozen_bytes / 2**20:.1f} MiB are frozen and stored once per job" if record.frozen_bytes else ""
     remark = UNCOMPARED if is_uncompared(group, seen, record.step) else ""
@@ -223,10 +229,10 @@ def _make_room(group: Group, now: float) -> Follow:
 def _take_pruned(group: Group, result: Pruned, now: float) -> Group:
     for problem in result.stuck:
         group = _say_once(group, now, EventReason.RETENTION_FAILED, f"{problem}. KeepStep tries again after each checkpoint")
-    pruned = (*group.pruned, *result.urls)[-KEPT_RECORDS:]
-    forgotten = {c.url for c in group.checkpoints[:-RECENT_RECORDS]}.intersection(pruned)  # or each save and report would carry them
-    checkpoints = tuple(c for c in group.checkpoints if c.url not in forgotten)
-    return replace(group, pruned=pruned, checkpoints=checkpoints, checks=tuple(c for c in group.checks if c.url not in forgotten))
+    pruned = (*group.stored.pruned, *result.urls)[-KEPT_RECORDS:]
+    forgotten = {c.url for c in group.stored.checkpoints[:-RECENT_RECORDS]}.intersection(pruned)  # or each save and report would carry them
+    checkpoints = tuple(c for c in group.stored.checkpoints if c.url not in forgotten)
+    return group.with_stored(pruned=pruned, checkpoints=checkpoints, checks=tuple(c for c in group.stored.checks if c.url not in forgotten))
 
 
 def _take_failure(group: Group, failed: Failed, now: float) -> Group:
@@ -270,5 +276,5 @@ def _note(group: Group, **changes: Any) -> Group:
 
 
 def _say_once(group: Group, now: float, reason: EventReason, text: str) -> Group:
-    known = any((e.reason, e.message, e.generation) == (reason, text, group.generation) for e in group.events)
+    known = any((e.reason, e.message, e.generation) == (reason, text, group.generation.number) for e in group.log.events)
     return group if known else group.say(now, reason, text)

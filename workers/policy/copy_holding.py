@@ -15,8 +15,9 @@ from keepstep.reasons import EventReason
 from workers.contract.agent_messages import CopyStatus
 from workers.contract.messages import NodePlace, RankReport
 from workers.policy.actions import SendCopies
-from workers.policy.group import AgentSeen, Group, Observation, Stage, all_stopped, gone_agents
+from workers.policy.group import Group, Stage
 from workers.policy.locating import without_storage
+from workers.policy.observation import AgentSeen, Observation, all_stopped, gone_agents
 
 TRAINED_S = 20.0  # shorter jobs need no copy
 SILENT_S, START_S = 10.0, 60.0  # without an answer, before a holder has failed; the latter for its first one
@@ -99,7 +100,7 @@ def _measure(group: Group, seen: Observation, now: float) -> Group:
     """Note how much memory a holder needs. It never shrinks, so that a restart does not end the copy."""
     is_young = group.started_at is None or now - group.started_at < TRAINED_S
     is_changing = bool(group.roster.lost) or group.roster.untried or group.stage in _ENDS
-    if len(group.spec.nodes) > 1 or group.spec.trial or is_young or is_changing or _is_barred(group, group.best_step or 0):
+    if len(group.spec.nodes) > 1 or group.spec.trial or is_young or is_changing or _is_barred(group, group.progress.best_step or 0):
         return group.with_copy(bytes=0)
     size = max((_copy_of(agent).bytes for agent in seen.agents), default=0)
     return group.with_copy(bytes=max(group.roster.copy.bytes, -(-2 * size // MIB) * MIB))
@@ -149,7 +150,7 @@ def _is_needed(group: Group, seen: Observation, agent: AgentSeen, now: float) ->
         return False
     stored = group.checkpoint_step or 0
     if not _responds(agent):
-        return all_stopped(seen) and stored < (group.best_step or 0) and _find_own_step(group, seen) < max(stored, 1)
+        return all_stopped(seen) and stored < (group.progress.best_step or 0) and _find_own_step(group, seen) < max(stored, 1)
     if gone_agents(seen, now):
         return group.stage in _SAVES or group.roster.untried
     if group.roster.untried or not all_stopped(seen):
@@ -169,7 +170,7 @@ def _is_barred(group: Group, step: int) -> bool:
 
 def _is_discarded(group: Group, step: int) -> bool:
     goes_back = group.stage is Stage.LAUNCHING and group.restore is not None and group.restore.reached_step < step
-    return goes_back or _is_barred(group, step or group.best_step or 0)
+    return goes_back or _is_barred(group, step or group.progress.best_step or 0)
 
 
 def _retire(group: Group, now: float) -> Group:

@@ -9,12 +9,13 @@ from workers.contract.agent_messages import LossRise
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_actions import SaveCheckpoint
-from workers.policy.group import Group, Observation, Stage, Turn
+from workers.policy.group import Group, Stage, Turn
+from workers.policy.observation import Observation
 from workers.policy.rollback import NEAR_STEPS, abandon, count_tries, has_tried, keep_good, roll_back, stop_ruined
 from workers.policy.verdict import Verdict, failed, judge
 
 PATIENCE_STEPS, PATIENCE_S = 100, 600.0  # for a script to restore its weights; learning-rate finders usually make 100 steps in all
-_WEIGHTS = "keepstep:weights"  # in ``Group.nonfinite``
+_WEIGHTS = "keepstep:weights"  # in ``Generation.nonfinite``
 _MAY_RESTART = (Stage.TRAINING, Stage.FINISHING)
 _HAS_CHOSEN = (Stage.STAGING, Stage.LAUNCHING, Stage.CLOSING, Stage.ENDED)  # its next state, or its outcome
 
@@ -30,21 +31,21 @@ class _NanFinding:
 def handle_divergence(group: Group, seen: Observation, now: float) -> Turn | None:
     """Return what follows from new evidence. None: there is none. A study's trial reports NaN as its result."""
     abandoned = max((rollback.generation for rollback in group.protection.rollbacks), default=-1)
-    if group.generation <= abandoned or group.spec.trial or group.stage in _HAS_CHOSEN:
+    if group.generation.number <= abandoned or group.spec.trial or group.stage in _HAS_CHOSEN:
         return None
-    ranks = [rank for rank in group.ranks if rank.generation == group.generation]
+    ranks = [rank for rank in group.ranks if rank.generation == group.generation.number]
     nan = _find_in_samples(ranks) or _find_in_checkpoint(group, ranks) or _find_in_metrics(group, ranks)
-    if nan and group.nan_generation != group.generation and not _may_recover(group, ranks):
+    if nan and group.log.nan_generation != group.generation.number and not _may_recover(group, ranks):
         return None if _saves_good_state(group, seen, nan.step - nan.lag) else _handle_nan(group, nan, now)
     for rise in (agent.status.rise for agent in seen.agents if agent.status):
-        if rise and rise.generation > abandoned and (rise.generation, rise.good_step) > group.last_rise and not _had_alarm(group, rise):
+        if rise and rise.generation > abandoned and (rise.generation, rise.good_step) > group.log.last_rise and not _had_alarm(group, rise):
             return _handle_rise(group, rise, now)
     return _mention_nan(group, ranks, now)
 
 
 def is_nan_in_doubt(group: Group, step: int) -> bool:
     """Return whether a rollback may soon abandon ``step``. Its checkpoint could only displace a good one."""
-    if group.nan_generation == group.generation or step == group.step_to_keep:
+    if group.log.nan_generation == group.generation.number or step == group.step_to_keep:
         return False
     return any(0 < rank.nan_since <= step for rank in group.ranks)
 
@@ -69,11 +70,11 @@ def _has_lasted(group: Group, rank: RankReport) -> bool:
 def _mention_nan(group: Group, ranks: list[RankReport], now: float) -> Group | None:
     """Record one event per generation for NaN that causes no alarm so far."""
     rank = next((rank for rank in ranks if rank.nan_step), None)
-    if rank is None or _WEIGHTS in group.nonfinite or group.nan_generation == group.generation:
+    if rank is None or _WEIGHTS in group.generation.nonfinite or group.log.nan_generation == group.generation.number:
         return None
     result = f"The script has up to {PATIENCE_STEPS} steps to restore them" if rank.nan_since else "The script has restored them"
     text = f"the weights of rank {rank.rank} were NaN at step {rank.nan_step}. {result}"
-    return replace(group, nonfinite=(*group.nonfinite, _WEIGHTS)).say(now, Reason.NON_FINITE, text, rank.rank)
+    return group.with_generation(nonfinite=(*group.generation.nonfinite, _WEIGHTS)).say(now, Reason.NON_FINITE, text, rank.rank)
 
 
 def _saves_good_state(group: Group, seen: Observation, bad_step: int) -> bool:
@@ -93,15 +94,15 @@ def _find_in_samples(ranks: list[RankReport]) -> _NanFinding | None:
 
 def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
     """A large buffer may hold NaN on purpose, so a ruined checkpoint needs two of three more signs."""
-    if not group.checkpoints or not (ranks or group.stage is Stage.SAVING):  # a new coordinator waits for reports, if any can come
+    if not group.stored.checkpoints or not (ranks or group.stage is Stage.SAVING):  # a new coordinator waits for reports, if any can come
         return None
-    newest = group.checkpoints[-1]
-    if not newest.ruined or newest.generation != group.generation:
+    newest = group.stored.checkpoints[-1]
+    if not newest.ruined or newest.generation != group.generation.number:
         return None
     is_unsampled = all((rank.finite_step or 0) < newest.step for rank in ranks)
     if not is_unsampled and any(rank.nan_step for rank in ranks):  # the samples saw the NaN come and go
         return None
-    compared = group.checkpoints if ranks else group.checkpoints[-2:]  # lost reports may have cleared older NaN
+    compared = group.stored.checkpoints if ranks else group.stored.checkpoints[-2:]  # lost reports may have cleared older NaN
     was_clean = any(not checkpoint.ruined for checkpoint in compared)
     if is_unsampled + was_clean + (not newest.finite) < 2:
         return None
@@ -130,7 +131,7 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Turn:
     verdict = Verdict(FailureClass.USER, Cause.NON_FINITE, nan.rank, nan.evidence, Cause.NON_FINITE.value, now)
     good_step = nan.step - 1 - nan.lag
     if group.spec.restart.divergence == "warn" and not group.spec.restart.stop_on_nan:
-        group = keep_good(replace(group, nan_generation=group.generation), good_step)
+        group = keep_good(group.with_log(nan_generation=group.generation.number), good_step)
         return group.say(now, EventReason.DIVERGED, f"{nan.evidence}. The job goes on, because it has `restart.divergence: warn`", nan.rank)
     group = replace(group, checkpointing=replace(group.checkpointing, missed=False))  # the repeated steps bring that checkpoint
     if group.stage not in _MAY_RESTART:
@@ -152,7 +153,7 @@ def _had_alarm(group: Group, rise: LossRise) -> bool:
 
 
 def _handle_rise(group: Group, rise: LossRise, now: float) -> Turn:
-    group = replace(group, last_rise=(rise.generation, max(rise.bad_step, rise.good_step)))
+    group = group.with_log(last_rise=(rise.generation, max(rise.bad_step, rise.good_step)))
     evidence = f"`{rise.metric}` rose from {rise.old:.4g} to {rise.new:.4g} after step {rise.good_step}, and has stayed high"
     if not _has_snapshots(group):
         return group.say(now, EventReason.DIVERGED, f"{evidence}. KeepStep has no checkpoints of this job, so keep one of your own")

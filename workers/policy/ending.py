@@ -15,19 +15,9 @@ from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FollowUp, Outcome, RankReport
 from workers.policy.actions import StopRanks, TerminateRanks
 from workers.policy.final_checkpoint import AFTER_WAITING, FINAL_SAVE_S, save_last
-from workers.policy.group import (
-    AGENT_RETURN_S,
-    REPEAT_S,
-    Decision,
-    Group,
-    Observation,
-    Stage,
-    copying,
-    gone_agents,
-    ranks_of,
-    storage_problem,
-)
+from workers.policy.group import REPEAT_S, Decision, Group, Stage
 from workers.policy.incidents import put
+from workers.policy.observation import AGENT_RETURN_S, Observation, copying, gone_agents, ranks_of, storage_problem
 from workers.policy.second_try import settle_errors
 
 ON_REQUEST = "ended on request"
@@ -50,9 +40,9 @@ def finish(group: Group, seen: Observation, now: float) -> Decision:
             outcome, reason = (Outcome.STOPPED, Reason.STOPPED) if group.end else (Outcome.LOST, Reason.STORAGE_UNAVAILABLE)
         return close_group(_unsaved(group, now, last), now, outcome, reason, message)
     checked = group.spec.success.steps or group.spec.success.files or group.spec.outputs
-    if FRAMEWORKS[group.spec.framework].base and not group.reports_steps and not group.protection.has_stepped_down:
+    if FRAMEWORKS[group.spec.framework].base and not group.progress.reports_steps and not group.protection.has_stepped_down:
         group = group.say(now, EventReason.STATE_NOT_SAVED, NO_TRAINER.format(group.spec.framework))
-    elif group.best_step is None and group.counted_step is None and not group.checkpoints and not checked:
+    elif group.progress.best_step is None and group.progress.counted_step is None and not group.stored.checkpoints and not checked:
         text = (
             "all ranks exited with code 0, but the job reported no step and wrote no checkpoint. Set `outputs` in the spec to check results"
         )
@@ -90,7 +80,7 @@ def _no_step_remark(group: Group) -> str:
 
 
 def _unsaved(group: Group, now: float, why: str) -> Group:
-    return replace(group, unsaved=why).say(now, EventReason.CHECKPOINT_FAILED, f"the final checkpoint was not written: {why}")
+    return group.with_result(unsaved=why).say(now, EventReason.CHECKPOINT_FAILED, f"the final checkpoint was not written: {why}")
 
 
 def end_idle(group: Group, now: float) -> Group:
@@ -109,8 +99,8 @@ def saving(group: Group, seen: Observation, now: float) -> Decision:
         return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
     if last is not None:
         group = _unsaved(group, now, last)
-    if group.outcome is not None:
-        return close_group(group, now, group.outcome, Reason(group.reason), group.message)
+    if group.result.outcome is not None:
+        return close_group(group, now, group.result.outcome, Reason(group.result.reason), group.result.message)
     return close_group(group, now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
 
 
@@ -134,7 +124,7 @@ def end(group: Group, seen: Observation, now: float) -> Decision:
         if asked.save and group.may_hold_state:
             return saving(group.go(Stage.SAVING, now), seen, now)
         return close_group(_report_unsaved(group, ranks, now), now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
-    return Decision(group, (TerminateRanks(group.generation),), "GraceRunning", min(now + REPEAT_S, group.since + asked.grace_s))
+    return Decision(group, (TerminateRanks(group.generation.number),), "GraceRunning", min(now + REPEAT_S, group.since + asked.grace_s))
 
 
 def _dead_rank_remark(ranks: tuple[RankReport, ...]) -> str:
@@ -172,7 +162,7 @@ def lose_group(group: Group, now: float, reason: Reason, message: str, *, saves:
 
 def close_group(group: Group, now: float, outcome: Outcome, reason: Reason, message: str) -> Decision:
     group = group.close(now, outcome, reason, message)
-    return Decision(group, (StopRanks(group.generation),), reason, now + REPEAT_S)
+    return Decision(group, (StopRanks(group.generation.number),), reason, now + REPEAT_S)
 
 
 def _keeps_files(group: Group, seen: Observation, now: float) -> bool:
@@ -189,19 +179,19 @@ def closing(group: Group, seen: Observation, now: float) -> Decision:
     if _keeps_files(group, seen, now):
         problem = storage_problem(group, seen, needs_writes=True)
         waiting = group if problem is None else group.waiting_for_storage(now, problem)
-        return Decision(waiting, (StopRanks(group.generation),), "WaitingForStorage", now + REPEAT_S)
+        return Decision(waiting, (StopRanks(group.generation.number),), "WaitingForStorage", now + REPEAT_S)
     group = replace(group, storage_wait=None)
     gone = {a.index for a in gone_agents(seen, now)}
     present = [a for a in seen.agents if a.status is not None and a.index not in gone]
-    patient = now - group.since <= AGENT_RETURN_S and group.unsaved is None  # else the final checkpoint has waited already
+    patient = now - group.since <= AGENT_RETURN_S and group.result.unsaved is None  # else the final checkpoint has waited already
     if copying(seen) and now - group.since <= FINAL_SAVE_S:
-        return Decision(group, (StopRanks(group.generation),), "CopyingFiles", now + REPEAT_S)
+        return Decision(group, (StopRanks(group.generation.number),), "CopyingFiles", now + REPEAT_S)
     late = now - group.since > STOP_LIMIT_S
     if late or all(a.status and (a.status.stopped or (a.status.stuck and not patient)) for a in present):
-        assert group.outcome is not None
-        group = replace(group.go(Stage.ENDED, now), ended_at=group.ended_at or _ended_at(group, now))
-        return Decision(group, (), group.reason)
-    return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
+        assert group.result.outcome is not None
+        group = group.go(Stage.ENDED, now).with_result(ended_at=group.result.ended_at or _ended_at(group, now))
+        return Decision(group, (), group.result.reason)
+    return Decision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)
 
 
 def _ended_at(group: Group, now: float) -> float:
@@ -211,4 +201,4 @@ def _ended_at(group: Group, now: float) -> float:
 
 
 def ended(group: Group, seen: Observation, now: float) -> Decision:
-    return Decision(group, (), group.reason)
+    return Decision(group, (), group.result.reason)

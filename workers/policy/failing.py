@@ -11,9 +11,12 @@ from workers.policy.actions import StopRanks
 from workers.policy.budget import FINAL_REASONS, charge, shorten_signature
 from workers.policy.causes import Cause
 from workers.policy.ending import STOP_LIMIT_S, give_up, lose_group
-from workers.policy.group import REPEAT_S, SHOWN, AgentSeen, Decision, Group, Observation, Recovery, Stage, gone_agents
+from workers.policy.group import REPEAT_S, Decision, Group, Stage
+from workers.policy.group_phase import SHOWN
+from workers.policy.group_state import Recovery
 from workers.policy.incidents import amend, new_incident, put
 from workers.policy.lost_nodes import describe, losses
+from workers.policy.observation import AgentSeen, Observation, gone_agents
 from workers.policy.second_try import revoke_skip
 from workers.policy.verdict import OUR_BUG, Verdict
 
@@ -97,7 +100,7 @@ def _agent_verdict(group: Group, agent: AgentSeen, now: float) -> Verdict:
 
 def _network_verdict(group: Group, seen: Observation, now: float) -> Verdict | None:
     for agent in seen.agents:
-        if agent.status and agent.status.generation == group.generation and (link := agent.status.severed) is not None:
+        if agent.status and agent.status.generation == group.generation.number and (link := agent.status.severed) is not None:
             evidence = f"{describe(group, agent, link)}, so it ended its ranks after {link.silent_s:.1f} s"
             advice = "check the network and firewall between the nodes, or raise timeouts.network_s"
             return Verdict(FailureClass.INFRASTRUCTURE, Cause.NETWORK, None, evidence, "network", now - link.silent_s, advice=advice)
@@ -126,14 +129,14 @@ def fail(group: Group, now: float, verdict: Verdict) -> Decision:
         reason, explanation, outcome = stop_reason
         message = f"{verdict.evidence}; {explanation}" if explanation else verdict.evidence
         return give_up(group, now, outcome, reason, message)
-    group = replace(group.go(Stage.STOPPING, now), recovery=Recovery(incident, now), training=False, stacks_asked_at=None)
-    return Decision(group, (StopRanks(group.generation),), "Failure", now + REPEAT_S)
+    group = replace(group.stop_training(Stage.STOPPING, now), recovery=Recovery(incident, now))
+    return Decision(group, (StopRanks(group.generation.number),), "Failure", now + REPEAT_S)
 
 
 def _may_follow_from_repeat(group: Group, rank: RankReport, verdict: Verdict) -> bool:
     """Return whether a rank may have failed in code that ran again only for the verification. That includes work after ``run.step``."""
     newest = group.restore.newest_step if group.restore else None
-    known = (*group.failures[-1:], *(failure for failure in group.failures if failure.rerun_step is not None))
+    known = (*group.history.failures[-1:], *(failure for failure in group.history.failures if failure.rerun_step is not None))
     is_new_error = all(failure.signature != shorten_signature(verdict.signature) for failure in known)
     return newest is not None and ((rank.step or 0) < newest or (rank.step == newest and is_new_error))
 
@@ -141,8 +144,8 @@ def _may_follow_from_repeat(group: Group, rank: RankReport, verdict: Verdict) ->
 def abandon_repeat(group: Group, now: float, problem: str) -> Decision:
     """Restart from the newest state. It costs no budget, because the job has not asked for the repetition."""
     text = f"the restart that was to repeat a step for verification failed, so the ranks restart from the newest state: {problem}"
-    group = replace(group.say(now, EventReason.RESTORING, text).go(Stage.STOPPING, now), training=False, stacks_asked_at=None)
-    return Decision(group, (StopRanks(group.generation),), "RepeatAbandoned", now + REPEAT_S)
+    group = group.say(now, EventReason.RESTORING, text).stop_training(Stage.STOPPING, now)
+    return Decision(group, (StopRanks(group.generation.number),), "RepeatAbandoned", now + REPEAT_S)
 
 
 def not_ready(group: Group, seen: Observation, now: float, verdict: Verdict) -> Decision:
@@ -178,4 +181,4 @@ def stop_ranks(group: Group, seen: Observation, now: float) -> Decision:
     if now - group.since > STOP_LIMIT_S:
         left = node_names(group, [a for a in seen.agents if not (a.status and a.status.stopped)])
         return lose_group(group, now, Reason.PROCESSES_STUCK, f"these nodes did not stop their ranks within {STOP_LIMIT_S:.0f} s: {left}")
-    return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
+    return Decision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)

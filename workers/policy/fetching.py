@@ -16,8 +16,9 @@ from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RestoreOrder
 from workers.policy.actions import AllowRestore, FetchState, StopRanks
 from workers.policy.failing import LAUNCH_S, abandon_repeat, fail, launch_timeout
-from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn
+from workers.policy.group import REPEAT_S, Decision, Group, Stage, Turn
 from workers.policy.incidents import amend
+from workers.policy.observation import Observation
 
 
 def await_state(group: Group, seen: Observation, now: float) -> Turn | None:
@@ -30,7 +31,7 @@ def await_state(group: Group, seen: Observation, now: float) -> Turn | None:
     if problem is None and all(a.status for a in seen.agents) and all(fetch.done for fetch in waiting.values()):
         return state_is_ready(_say_source(group, restore, any(fetch.from_peers for fetch in waiting.values()), now))
     if problem is None and now - group.since <= group.spec.timeouts.start_s:
-        return Decision(group, (FetchState(group.generation),), "FetchingState", now + REPEAT_S)
+        return Decision(group, (FetchState(group.generation.number),), "FetchingState", now + REPEAT_S)
     problem = problem or f"not done within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
     if restore.newest_step is not None:
         return abandon_repeat(group, now, problem)
@@ -39,7 +40,7 @@ def await_state(group: Group, seen: Observation, now: float) -> Turn | None:
         return group.say(now, EventReason.STATE_UNUSABLE, text).go(Stage.SAVING, now)
     text = f"step {restore.step} cannot be restored from the nodes' memory, so the ranks restart from the next best state: {problem}"
     group = replace(group.say(now, EventReason.STATE_UNUSABLE, text).go(Stage.STOPPING, now), unfetched=(*group.unfetched, restore.step))
-    return Decision(group, (StopRanks(group.generation),), "StateUnusable", now + REPEAT_S)
+    return Decision(group, (StopRanks(group.generation.number),), "StateUnusable", now + REPEAT_S)
 
 
 def ranks_wait(group: Group, seen: Observation) -> bool:
@@ -50,7 +51,7 @@ def ranks_wait(group: Group, seen: Observation) -> bool:
 def _allow_restore(group: Group, now: float) -> Decision:
     if now - group.since > group.spec.timeouts.start_s + LAUNCH_S:  # waiting ranks are never taken for a hang
         return fail(group, now, launch_timeout(now))
-    return Decision(group, (AllowRestore(group.generation),), "AllowingRestore", now + REPEAT_S)
+    return Decision(group, (AllowRestore(group.generation.number),), "AllowingRestore", now + REPEAT_S)
 
 
 def state_is_ready(group: Group) -> Group:

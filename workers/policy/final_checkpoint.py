@@ -13,9 +13,10 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.policy.actions import Action, Regroup, StopRanks
 from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.checkpointing import busy, next_check
-from workers.policy.group import AGENT_RETURN_S, Group, Observation, Stage, gone_agents, holders, writers
+from workers.policy.group import Group, Stage
 from workers.policy.inheriting import drop_stale, has_inherited
 from workers.policy.locating import is_in_all_slots, plan_repairs, without_storage
+from workers.policy.observation import AGENT_RETURN_S, Observation, gone_agents, holders, writers
 from workers.policy.verification import repeat_base
 
 FINAL_SAVE_S = 900.0  # KeepStep gives up sooner if storage accepts no data
@@ -38,7 +39,11 @@ def save_last(group: Group, seen: Observation, now: float) -> Next:
 
 def _wants_base(group: Group, seen: Observation, now: float) -> bool:
     """Return whether the job is being suspended or preempted, and can afford one more write."""
-    if group.stage is not Stage.SAVING or group.outcome is not None or group.checkpointing.base_generation == group.generation:
+    if (
+        group.stage is not Stage.SAVING
+        or group.result.outcome is not None
+        or group.checkpointing.base_generation == group.generation.number
+    ):
         return False
     is_urgent = group.roster.vacate is not None and group.roster.vacate.urgent
     if is_urgent or gone_agents(seen, now) or now - group.since > FINAL_SAVE_S:
@@ -48,18 +53,18 @@ def _wants_base(group: Group, seen: Observation, now: float) -> bool:
 
 def _save_base(group: Group, seen: Observation) -> tuple[Action, ...] | None:
     """Save the snapshot from which the next attempt should repeat a step, if all ranks have it."""
-    newest = group.checkpoints[-1] if group.checkpoints else None
-    if newest is None or newest.generation != group.generation or newest.url in group.damaged:
+    newest = group.stored.checkpoints[-1] if group.stored.checkpoints else None
+    if newest is None or newest.generation != group.generation.number or newest.url in group.stored.damaged:
         return None
     headers = [header for agent in seen.agents if agent.status for header in agent.status.sketches]
     complete = {step for step in {header.base_step for header in headers} if is_in_all_slots(group, seen, step)}
     step = repeat_base(group, newest.step, [header for header in headers if header.base_step in complete])
-    return None if step is None else (SaveCheckpoint(group.generation, step, is_base=True),)
+    return None if step is None else (SaveCheckpoint(group.generation.number, step, is_base=True),)
 
 
 def _save_newest(group: Group, seen: Observation, now: float) -> Next:
     absent = _absent(group, seen, now)
-    if not absent and group.reason == Reason.STORAGE_UNAVAILABLE:
+    if not absent and group.result.reason == Reason.STORAGE_UNAVAILABLE:
         absent = dict.fromkeys(nodes_without_storage(group, seen), NO_STORAGE)
     seen = replace(seen, agents=tuple(a for a in seen.agents if a.index not in absent))
     newest = without_storage(group, seen, group.checkpointing.last_unusable) if writers(group, seen) else None
@@ -87,7 +92,7 @@ def _absent(group: Group, seen: Observation, now: float) -> dict[int, str]:
     """Return the nodes for which we no longer wait, with the reason."""
     if group.depends_on_holder and group.roster.untried:
         return dict.fromkeys(group.spec.lineup, GONE)
-    has_waited = group.reason in AFTER_WAITING
+    has_waited = group.result.reason in AFTER_WAITING
     is_late = has_waited or now - group.since > AGENT_RETURN_S
     stuck = {a.index: STUCK for a in seen.agents if is_late and a.status and (a.status.stuck or (has_waited and not a.status.stopped))}
     return stuck | {a.index: GONE for a in gone_agents(seen, now) if is_late or a.node_lost}
@@ -105,8 +110,10 @@ def nodes_without_storage(group: Group, seen: Observation) -> list[int]:
 
 def _prepare(group: Group, seen: Observation) -> tuple[Action, ...] | None:
     """Return what must happen before the nodes' reports of their memory count. None: nothing."""
-    if not all(a.missing_since is None and a.status and a.status.stopped and a.status.fenced >= group.generation for a in seen.agents):
-        return (StopRanks(group.generation),)
+    if not all(
+        a.missing_since is None and a.status and a.status.stopped and a.status.fenced >= group.generation.number for a in seen.agents
+    ):
+        return (StopRanks(group.generation.number),)
     if busy(seen) or any(a.status is None or a.missing_since is not None for a in writers(group, seen)):
         return ()
     if any(a.status and a.status.lineup not in (None, group.spec.lineup_hash) for a in holders(group, seen)):
@@ -117,11 +124,11 @@ def _prepare(group: Group, seen: Observation) -> tuple[Action, ...] | None:
 def _write_kept(group: Group, seen: Observation, newest: RestoreOrder | None) -> Next:
     """Save the state from before a resume that differed, if the ranks have ended before that was done."""
     step = group.step_to_keep
-    attempted = {(c.generation, c.step) for c in group.checkpoints} | {group.checkpointing.failed}
-    if step is None or (newest and step >= newest.step) or (group.generation, step) in attempted:
+    attempted = {(c.generation, c.step) for c in group.stored.checkpoints} | {group.checkpointing.failed}
+    if step is None or (newest and step >= newest.step) or (group.generation.number, step) in attempted:
         return None
     is_held = is_in_all_slots(group.with_protection(rollbacks=()), seen, step)  # a rollback that abandons this step also forgets it
-    return (SaveCheckpoint(group.generation, step),) if is_held else None
+    return (SaveCheckpoint(group.generation.number, step),) if is_held else None
 
 
 def _write(group: Group, seen: Observation, newest: RestoreOrder, absent: dict[int, str]) -> Next:
@@ -130,14 +137,14 @@ def _write(group: Group, seen: Observation, newest: RestoreOrder, absent: dict[i
         return f"the ranks ended without a common snapshot, and the parts of step {step} are not on the nodes of these ranks"
     if group.checkpointing.last_problem is not None:
         return group.checkpointing.last_problem
-    if bad := next((c.url for c in group.checkpoints if (c.generation, c.step) == (group.generation, step)), None):
+    if bad := next((c.url for c in group.stored.checkpoints if (c.generation, c.step) == (group.generation.number, step)), None):
         return f"step {step}: the checkpoint at {bad} is damaged"
-    return (SaveCheckpoint(group.generation, step, True, frozenset(absent), plan_repairs(group, seen, step)),)
+    return (SaveCheckpoint(group.generation.number, step, True, frozenset(absent), plan_repairs(group, seen, step)),)
 
 
 def _conclude(group: Group, newest: RestoreOrder | None, absent: dict[int, str]) -> Next:
     """Handle a group whose memory has nothing newer than storage."""
-    if newest is None and (group.best_step or 0) > (group.checkpoint_step or 0):
+    if newest is None and (group.progress.best_step or 0) > (group.checkpoint_step or 0):
         if absent:
             return absent[min(absent)]
         if group.roster.untried:
@@ -150,9 +157,9 @@ def _shortfall(group: Group, absent: dict[int, str]) -> str | None:
     """Return why storage lacks the newest step. A lost node counts only if the job has finished: any other can repeat its steps."""
     unusable, stored = group.checkpointing.last_unusable, group.checkpoint_step
     instead = "" if stored is None else f", so the newest checkpoint has step {stored}"
-    if group.replicas.bars(group.best_step or 0):
+    if group.replicas.bars(group.progress.best_step or 0):
         return f"it would mix replicas that differ{instead}"
     if unusable:
         return f"a snapshot of step {unusable[0]} was damaged{instead}"
-    is_short = group.stage is Stage.FINISHING and (group.best_step or 0) > (stored or 0)
+    is_short = group.stage is Stage.FINISHING and (group.progress.best_step or 0) > (stored or 0)
     return absent[min(absent)] + instead if absent and is_short else None

@@ -5,15 +5,16 @@ A silent group is restarted only with proof that no step can come, or after the 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RankStacks
 from workers.contract.messages import RankReport
 from workers.policy.actions import TakeStacks
 from workers.policy.causes import Cause
-from workers.policy.group import REPEAT_S, Group, Observation
+from workers.policy.group import REPEAT_S, Group
 from workers.policy.hangs import Activity, Silence, activity, describe_pause, is_certain, judge_hang
+from workers.policy.observation import Observation
 from workers.policy.serving import needed
 from workers.policy.verdict import Verdict
 from workers.policy.watching import is_unattached, silence, suspicious_after
@@ -40,11 +41,11 @@ def check_hang(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
     """Check the ranks of the current generation for a hang."""
     silent = silence(group, seen, ranks, now)
     if silent is None:
-        return HangCheck(replace(group, stacks_asked_at=None))
+        return HangCheck(group.with_generation(stacks_asked_at=None))
     look_after = min(silent.limit, suspicious_after(group, ranks)) if silent.steps else silent.limit
     if silent.age <= look_after:
-        return HangCheck(replace(group, stacks_asked_at=None), look_again_at=silent.since + look_after + 0.05)
-    asked_at = group.stacks_asked_at
+        return HangCheck(group.with_generation(stacks_asked_at=None), look_again_at=silent.since + look_after + 0.05)
+    asked_at = group.generation.stacks_asked_at
     if asked_at is None or asked_at < silent.since:
         return _request_stacks(group, now)
     stacks = _all_stacks(seen, asked_at)
@@ -52,7 +53,7 @@ def check_hang(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
         return HangCheck(group, actions=(TakeStacks(asked_at),), look_again_at=max(asked_at + STACKS_S, now + REPEAT_S))
     if stacks is not None and (frozen := _frozen(needed(group, ranks), stacks)):
         return HangCheck(group, judge_hang(frozen, stacks, silent, certain=True), all_ranks=silent.over)
-    is_seen_from_outside = group.counted_step is not None or any(r.has_stepped_down or r.has_left_trainer for r in ranks)
+    is_seen_from_outside = group.progress.counted_step is not None or any(r.has_stepped_down or r.has_left_trainer for r in ranks)
     is_seen_from_outside |= is_unattached(group, ranks)
     certain = stacks is not None and is_certain(group.spec, ranks, stacks, _hung_before(group) or is_seen_from_outside)
     if silent.over or certain:
@@ -70,11 +71,11 @@ def _frozen(serving: tuple[RankReport, ...], stacks: dict[int, RankStacks]) -> l
 
 def _hung_before(group: Group) -> bool:
     """Return whether the job has hung before and made no new step since."""
-    return any(f.cause == Cause.HANG and f.step == group.best_step for f in group.failures)
+    return any(f.cause == Cause.HANG and f.step == group.progress.best_step for f in group.history.failures)
 
 
 def _request_stacks(group: Group, now: float) -> HangCheck:
-    return HangCheck(replace(group, stacks_asked_at=now), actions=(TakeStacks(now),), look_again_at=now + STACKS_S)
+    return HangCheck(group.with_generation(stacks_asked_at=now), actions=(TakeStacks(now),), look_again_at=now + STACKS_S)
 
 
 def _all_stacks(seen: Observation, asked_at: float) -> dict[int, RankStacks] | None:
@@ -92,6 +93,6 @@ def _report_pause(group: Group, ranks: tuple[RankReport, ...], stacks: dict[int,
     rank, place, text = describe_pause(ranks, stacks, silent)
     is_loading = is_unattached(group, ranks) and not any(r.step or r.updates for r in ranks)
     shortest_s = group.spec.timeouts.start_s if is_loading else MIN_PAUSE_S
-    if silent.age < shortest_s or place in group.pauses:
+    if silent.age < shortest_s or place in group.log.pauses:
         return group
-    return replace(group, pauses=(*group.pauses, place)[-KEPT_PAUSES:]).say(now, EventReason.LONG_PAUSE, text, rank)
+    return group.with_log(pauses=(*group.log.pauses, place)[-KEPT_PAUSES:]).say(now, EventReason.LONG_PAUSE, text, rank)

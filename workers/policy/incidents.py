@@ -17,14 +17,16 @@ from workers.contract.messages import FirstRestore, FollowUp, Incident, LastStep
 from workers.contract.protection import LaterStage
 from workers.policy.causes import Cause
 from workers.policy.counted_steps import resumed_step
-from workers.policy.group import KEPT_INCIDENTS, Group, Observation, Recovery, Stage
+from workers.policy.group import KEPT_INCIDENTS, Group, Stage
+from workers.policy.group_state import Recovery
+from workers.policy.observation import Observation
 from workers.policy.verdict import Verdict
 
 
 def put(group: Group, incident: Incident) -> Group:
     """Add or replace an incident."""
-    others = tuple(i for i in group.incidents if i.key != incident.key)
-    return replace(group, incidents=(*others, incident)[-KEPT_INCIDENTS:])
+    others = tuple(i for i in group.history.incidents if i.key != incident.key)
+    return group.with_history(incidents=(*others, incident)[-KEPT_INCIDENTS:])
 
 
 def amend(group: Group, **facts: Any) -> Group:
@@ -43,7 +45,7 @@ def _node_name(group: Group, node_id: str | None) -> str | None:
 def with_witnesses(verdict: Verdict, group: Group, seen: Observation) -> Verdict:
     """Add what the remaining agents saw. A coordinator that was away learns of a loss long after the ranks have ended."""
     statuses = [a.status for a in seen.agents if a.status and a.missing_since is None and not (a.died or a.node_lost)]
-    ranks = [r for status in statuses for r in status.ranks if r.generation == group.generation and not r.serves]
+    ranks = [r for status in statuses for r in status.ranks if r.generation == group.generation.number and not r.serves]
     ends = [r.ended_at for r in ranks if r.ended_at is not None and r.exit_code != 0]
     return replace(verdict, at=min([verdict.at, *ends]), is_unwitnessed=not ranks)
 
@@ -54,15 +56,15 @@ def new_incident(group: Group, verdict: Verdict, node: str | None, now: float) -
     blamed = group.report_of(verdict.rank)
     role = f", in role {blamed.role}" if blamed and blamed.role else ""
     where = f"{role}, on node {blamed.place.label}" if blamed else ""
-    steps = [r.step for r in group.ranks if r.step and r.generation == group.generation]
-    knows_step = group.reports_steps or (group.counted_step and steps)  # the saved books may be a minute old
-    if not steps and group.books.generation == group.generation:  # the coordinator was lost with all agents
+    steps = [r.step for r in group.ranks if r.step and r.generation == group.generation.number]
+    knows_step = group.progress.reports_steps or (group.progress.counted_step and steps)  # the saved books may be a minute old
+    if not steps and group.books.generation == group.generation.number:  # the coordinator was lost with all agents
         steps = [group.books.step]
     restored = group.restore.reached_step if group.restore is not None else 0
     return Incident(
         job_id=group.spec.job_id,
         attempt=group.spec.attempt,
-        generation=max(group.generation, group.spec.first_generation),
+        generation=max(group.generation.number, group.spec.first_generation),
         at=at,
         cause=verdict.cause.value,
         kind=verdict.kind,
@@ -121,21 +123,22 @@ def correct_outage(incidents: Sequence[Incident], last: LastStep | None, not_bef
 
 
 def _open(group: Group) -> list[Incident]:
-    return sorted((i for i in group.incidents if i.recovered_at is None and not i.number), key=lambda i: i.key)
+    return sorted((i for i in group.history.incidents if i.recovered_at is None and not i.number), key=lambda i: i.key)
 
 
 def _update(group: Group, incidents: Iterable[Incident]) -> Group:
     changed, recovery = {i.key: i for i in incidents}, group.recovery
     if recovery is not None:
         recovery = replace(recovery, incident=changed.get(recovery.incident.key, recovery.incident))
-    return replace(group, incidents=tuple(changed.get(i.key, i) for i in group.incidents), recovery=recovery)
+    incidents = tuple(changed.get(i.key, i) for i in group.history.incidents)
+    return replace(group, recovery=recovery).with_history(incidents=incidents)
 
 
 def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
     """Record where the next generation resumes: in the open incidents, and for those of earlier attempts, which the server has."""
     if group.recovery is not None:
         group = put(group, group.recovery.incident)
-    if group.counted_step is not None:  # the script reports no steps, and restores nothing
+    if group.progress.counted_step is not None:  # the script reports no steps, and restores nothing
         return group
     if group.first and (group.first_restore is None or group.recovery is None):
         group = replace(group, first_restore=FirstRestore(restore.step, restore.source, restore.newest_step))
@@ -144,13 +147,13 @@ def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
 
 def needs_last_step(group: Group) -> bool:
     """Return whether ranks start whose predecessors may have trained unseen."""
-    if group.stage is not Stage.TRAINING or group.training:
+    if group.stage is not Stage.TRAINING or group.generation.training:
         return False
     return (group.first and group.spec.attempt > 1) or any(i.at_least for i in _open(group))
 
 
 def remember_last_step(group: Group, last: LastStep | None) -> Group:
-    if last is None or group.training:
+    if last is None or group.generation.training:
         return group
     if last.attempt < group.spec.attempt and group.first_restore is not None:
         return replace(group, first_restore=replace(group.first_restore, last=last))
@@ -166,7 +169,7 @@ def doubt(reasons: Iterable[str]) -> str:
 def lost_text(group: Group, steps: int, differs: bool = False) -> str:
     """Return what a restart cost that repeats ``steps``. If the job has warnings, it may have lost more than these."""
     count = f"{steps} step{'' if steps == 1 else 's'}"
-    doubts = (EventReason.RESUME_DIFFERS, *group.doubts) if differs else group.doubts
+    doubts = (EventReason.RESUME_DIFFERS, *group.log.doubts) if differs else group.log.doubts
     return f"{count} repeated, but {doubt(doubts)}" if doubts else f"{count} lost"
 
 
@@ -178,7 +181,7 @@ def _describe_cost(group: Group, incident: Incident) -> str:
     verification = resumes[-1].verification if resumes else None
     if verification is Verification.DIFFERS:
         return f", {bound}{lost_text(group, incident.lost_steps + incident.verification_steps, differs=True)}"
-    if group.doubts:
+    if group.log.doubts:
         text, on_purpose = f", {bound}{lost_text(group, incident.lost_steps + incident.verification_steps)}", ""
     else:
         text = f", {bound}{lost_text(group, incident.lost_steps)}"
@@ -248,7 +251,7 @@ def now_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gro
     full = len(group.spec.nodes) == group.spec.resources.nodes  # then all sizes get another chance
     elastic = group.roster.elastic or all(r.elastic for r in ranks)
     group = group.with_roster(elastic=elastic, last_trained_size=None, failed_sizes=frozenset() if full else group.roster.failed_sizes)
-    return replace(group, training=True)
+    return group.with_generation(training=True)
 
 
 def _with_earlier(incident: Incident, earlier: Sequence[Incident]) -> Incident:
@@ -268,7 +271,7 @@ def name_source(source: Source) -> str:
 
 
 def _how_recovered(group: Group, incident: Incident) -> str:
-    is_counted = group.counted_step is not None
+    is_counted = group.progress.counted_step is not None
     if is_counted and incident.resumed_step == 0:
         return "the script has started over"
     if group.later_stage and incident.lost_steps is not None:
@@ -278,7 +281,7 @@ def _how_recovered(group: Group, incident: Incident) -> str:
     if "first_step" in incident.phases_ms:
         source = "the script's own checkpoint" if is_counted else name_source(incident.restored_from)
         return f"recovered in {'at least ' * incident.at_least}{incident.recovery_seconds:.3f} s from {source}"
-    silent = "the script has made no new step" if group.reports_steps or is_counted else "the script reports no steps"
+    silent = "the script has made no new step" if group.progress.reports_steps or is_counted else "the script reports no steps"
     return f"relaunched in {incident.recovery_seconds:.3f} s; {silent}, so KeepStep cannot tell when training continued"
 
 
@@ -291,9 +294,13 @@ def _close_all(group: Group, ranks: tuple[RankReport, ...], now: float) -> tuple
 
     def completed(incident: Incident) -> Incident:
         step = resumed_step(group, ranks) if "first_step" in newest.phases_ms else None
-        return with_later_loss(incident, group.protection.later_stage) if group.counted_step is None else resumed_by_script(incident, step)
+        return (
+            with_later_loss(incident, group.protection.later_stage)
+            if group.progress.counted_step is None
+            else resumed_by_script(incident, step)
+        )
 
-    for incident in group.incidents:
+    for incident in group.history.incidents:
         if incident.recovered_at is None and incident.key != newest.key:
             group = put(group, completed(recovered(incident, newest.recovered_at)))
     newest = completed(newest)

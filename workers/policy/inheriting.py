@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from workers.contract.agent_messages import GenerationId, Lineage
 from workers.policy.actions import DropSnapshots
-from workers.policy.group import Group, Observation
+from workers.policy.group import Group
+from workers.policy.observation import Observation
 
 
 def lineages(seen: Observation) -> list[Lineage]:

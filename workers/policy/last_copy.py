@@ -15,8 +15,9 @@ from workers.policy.actions import StopRanks
 from workers.policy.checkpointing import busy
 from workers.policy.ending import lose_group
 from workers.policy.final_checkpoint import save_last
-from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn
+from workers.policy.group import REPEAT_S, Decision, Group, Stage, Turn
 from workers.policy.lineup import best_lineup
+from workers.policy.observation import Observation
 
 GRANT_S = 4.0  # for the server to grant a replacement
 REFETCH_S = 30.0  # between tries, while the replacement cannot fetch the copy and the holder cannot save it
@@ -65,8 +66,9 @@ def _fetch_again(group: Group, now: float, problem: str) -> Decision:
     text = f"the holder cannot save the copy either, so the replacement will try to get it again: {problem}"
     group = group.say(now, EventReason.STATE_UNUSABLE, text).go(Stage.STOPPING, now)
     checkpointing = replace(group.checkpointing, last_problem=None)
-    group = replace(group, checkpointing=checkpointing, storage_wait=None, not_before=now + REFETCH_S)
-    return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
+    group = replace(group, checkpointing=checkpointing, storage_wait=None)
+    group = group.with_history(not_before=now + REFETCH_S)
+    return Decision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)
 
 
 def _write_again(group: Group, now: float) -> Turn:

@@ -13,8 +13,10 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason
 from workers.contract.messages import NodePlace, NodeReport
-from workers.policy.group import AGENT_RETURN_S, AgentSeen, Group, Observation, Roster, Spare, Stage
+from workers.policy.group import Group, Stage
 from workers.policy.lost_nodes import losses
+from workers.policy.observation import AGENT_RETURN_S, AgentSeen, Observation
+from workers.policy.roster import Roster, Spare
 
 SHUN_S = 600.0  # a node that failed the job is not granted to it again for this long
 SHORT_SHUN_S = 30.0  # or for this long, if the job stands still and no other node comes
@@ -71,7 +73,7 @@ def _retire_gone(group: Group, agents: Mapping[int, AgentSeen], now: float) -> G
 def _can_await_holder(group: Group) -> bool:
     """Return whether a silent holder delays nothing, because the job has no node to train on."""
     roster = group.roster
-    is_ending = group.end is not None or group.outcome is not None or roster.vacates
+    is_ending = group.end is not None or group.result.outcome is not None or roster.vacates
     has_no_node = bool(roster.lost) and all(spare.warming_since is not None for spare in roster.spares)
     return group.depends_on_holder and has_no_node and group.stage in (Stage.REPLACING, Stage.SAVING) and not is_ending
 
@@ -123,7 +125,7 @@ def shun(group: Group, place: NodePlace, now: float) -> Group:
 def node_report(group: Group) -> NodeReport:
     """Return which nodes the group holds and how many more it wants."""
     roster, lacking = group.roster, _lacking(group)
-    ending = group.end is not None or group.outcome is not None or roster.vacates
+    ending = group.end is not None or group.result.outcome is not None or roster.vacates
     return NodeReport(
         held=frozenset(place.index for place in (*group.members, *roster.retired)) - roster.copy.indexes,
         next_index=roster.next_index,

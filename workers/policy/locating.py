@@ -18,7 +18,8 @@ from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
 from keepstep.snapshot.neighbor import InboxAddress
 from workers.contract.agent_messages import CheckpointFound, Fetch, Holder, OwnSource, Repair, RestoreOrder
-from workers.policy.group import Group, Observation, holders, writers
+from workers.policy.group import Group
+from workers.policy.observation import Observation, holders, writers
 from workers.policy.rebuilding import Cover, rebuilds, share_parity
 
 SOURCES = 4  # nodes to try for one part
@@ -214,10 +215,10 @@ def skip_damaged(group: Group, now: float, damaged: CheckpointFound) -> Group:
     group = group.say(
         now, EventReason.STATE_UNUSABLE, f"the checkpoint of step {damaged.step} at {damaged.url} cannot be used: {damaged.problem}"
     )
-    return replace(group.checked(now, damaged.url, str(damaged.problem)), excluded=(*group.excluded, damaged))
+    return group.checked(now, damaged.url, str(damaged.problem)).with_stored(excluded=(*group.stored.excluded, damaged))
 
 
 def newest_generation(group: Group, seen: Observation) -> int:
     """Return the newest generation known anywhere. Storage and snapshots remember it if the coordinator and all agents restarted."""
     held = [h.generation for a in seen.agents if a.status for h in a.status.holdings]
-    return max([group.generation, seen.past_generation, *held])
+    return max([group.generation.number, seen.past_generation, *held])

@@ -11,8 +11,9 @@ from collections import Counter
 from dataclasses import dataclass
 
 from workers.contract.agent_messages import Link
-from workers.policy.group import AgentSeen, Group, Observation
+from workers.policy.group import Group
 from workers.policy.heartbeats import heartbeat_s
+from workers.policy.observation import AgentSeen, Observation
 
 # After Ray lost a node: its agent ends the ranks after 10 s without a coordinator, plus 9 s in which Ray has not confirmed the node.
 RANKS_END_S = 25.0
@@ -88,9 +89,9 @@ def _is_over(group: Group, agent: AgentSeen, broken: list[Break], now: float) ->
         return True
     if status is None:
         return False
-    if status.stopped and status.fenced >= group.generation:
+    if status.stopped and status.fenced >= group.generation.number:
         return True
-    launched = status.generation == group.generation  # otherwise, a late order could still start its ranks
+    launched = status.generation == group.generation.number  # otherwise, a late order could still start its ranks
     return launched and any(b.link.silent_s >= status.network_s + FENCE_MARGIN_S for b in broken)
 
 

@@ -11,7 +11,8 @@ from workers.contract.messages import FailureClass
 from workers.policy.actions import StoreOutputs
 from workers.policy.causes import Cause
 from workers.policy.failing import fail
-from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, storage_problem
+from workers.policy.group import REPEAT_S, Decision, Group, Stage, Turn
+from workers.policy.observation import Observation, storage_problem
 from workers.policy.verdict import Verdict
 
 
@@ -23,12 +24,12 @@ def await_outputs(group: Group, seen: Observation, now: float) -> Turn | None:
     problem = storage_problem(group, seen, needs_writes=True)
     if group.storage_wait is not None and problem is None:
         return replace(group, storage_wait=None)
-    if result is None or result.generation != group.generation:
+    if result is None or result.generation != group.generation.number:
         if group.end is not None:
             return group.go(Stage.ENDING, now)
         if problem is not None:
             group = group.waiting_for_storage(now, problem)
-        return Decision(group, (StoreOutputs(group.generation),), "StoringOutputs", now + REPEAT_S)
+        return Decision(group, (StoreOutputs(group.generation.number),), "StoringOutputs", now + REPEAT_S)
     if result.problem is None:
         return None
     cause, what = (

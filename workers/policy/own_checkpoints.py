@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from workers.contract.messages import Failure, FailureClass, RankReport
-from workers.policy.group import Observation
+from workers.policy.observation import Observation
 from workers.policy.verdict import Verdict
 
 _REJECTED = "own_checkpoint "  # begins the signature of a failure, and a fingerprint follows

@@ -66,7 +66,7 @@ def is_unseen(group: Group, now: float) -> bool:
     """Return whether the script seems to do its work without any step that KeepStep sees."""
     if any(rank.step or rank.restored is not None for rank in group.ranks):
         return False
-    return _has_run(group, group.spec.timeouts.start_s if group.reports_steps else UNSEEN_S, now)
+    return _has_run(group, group.spec.timeouts.start_s if group.progress.reports_steps else UNSEEN_S, now)
 
 
 def _has_run(group: Group, seconds: float, now: float) -> bool:

@@ -15,8 +15,9 @@ from keepstep.protocol.verification import SketchHeader, Verification
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RestoreOrder
 from workers.policy.checkpoint_actions import Unpin
-from workers.policy.group import Group, Observation, Stage, holders
+from workers.policy.group import Group, Stage
 from workers.policy.locating import is_in_all_slots, older_states
+from workers.policy.observation import Observation, holders
 from workers.policy.second_try import choose_rerun_base, is_crash_untested, revoke_skip
 from workers.policy.verification import MAX_REPEAT_SECONDS, find_exemption, is_proven, last_clear_verdict, repeat_base
 
@@ -39,7 +40,7 @@ def plan_repeat(group: Group, seen: Observation, newest: RestoreOrder, now: floa
             return group.with_verification(obstacle=STILL_HELD), replace(newest, held_step=unsaved)
         text = f"step {unsaved}, the state from before the resume that differed, left the nodes' memory before it could be saved"
         group = group.say(now, EventReason.CHECKPOINT_FAILED, text)
-        group = replace(group, kept_step=None) if group.kept_step == unsaved else group
+        group = group.with_stored(kept_step=None) if group.stored.kept_step == unsaved else group
     group = group.with_verification(differing_step=None)
     if not uses_slots or find_exemption(group, newest):
         return group, newest
@@ -80,9 +81,17 @@ def find_wrong_ending(group: Group) -> str:
 def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
     """Warn if the decision that led from ``before`` to ``group`` ends a generation in the middle of its repeat."""
     restore = before.restore
-    if restore is None or restore.newest_step is None or before.training or before.stage not in _RANKS_RUN or group.stage in _RANKS_RUN:
+    if (
+        restore is None
+        or restore.newest_step is None
+        or before.generation.training
+        or before.stage not in _RANKS_RUN
+        or group.stage in _RANKS_RUN
+    ):
         return group
-    restored = [rank for rank in group.ranks if rank.generation == before.generation and rank.restored_at and not rank.has_stepped_down]
+    restored = [
+        rank for rank in group.ranks if rank.generation == before.generation.number and rank.restored_at and not rank.has_stepped_down
+    ]
     steps = [rank.step or 0 for rank in restored if rank.first_step_at or rank.exit_code != 0]  # the others have skipped their loop
     if all(step >= restore.newest_step for step in steps):
         return group
@@ -93,7 +102,11 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
 
 def is_doubtful_repeat(group: Group, step: int) -> bool:
     """Return whether the snapshots of ``step`` come from a repeat that has not passed. The bypassed checkpoint has the original."""
-    return group.bypassed is not None and group.bypassed.step == step and last_clear_verdict(group) in (None, Verification.DIFFERS)
+    return (
+        group.stored.bypassed is not None
+        and group.stored.bypassed.step == step
+        and last_clear_verdict(group) in (None, Verification.DIFFERS)
+    )
 
 
 def has_hold_cost_checkpoint(group: Group) -> bool:
@@ -102,8 +115,8 @@ def has_hold_cost_checkpoint(group: Group) -> bool:
     if restore is None or restore.held_step is None or not isinstance(every, int):
         return False
     due = (restore.reached_step // every + 1) * every
-    tried = max(state.asked, state.failed, *((c.generation, c.step) for c in group.checkpoints))
-    return tried < (group.generation, due) and all((rank.step or 0) > due + 1 for rank in group.ranks)  # a pin may be one step late
+    tried = max(state.asked, state.failed, *((c.generation, c.step) for c in group.stored.checkpoints))
+    return tried < (group.generation.number, due) and all((rank.step or 0) > due + 1 for rank in group.ranks)  # a pin may be one step late
 
 
 def is_only_held(group: Group, seen: Observation) -> bool:

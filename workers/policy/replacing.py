@@ -25,12 +25,14 @@ from workers.policy.checkpoint_schedule import common_pin, step_ahead
 from workers.policy.checkpointing import busy
 from workers.policy.ending import STOP_LIMIT_S, lose_group
 from workers.policy.failing import fail, lose_for, node_names, node_verdict, not_ready
-from workers.policy.group import REPEAT_S, Decision, Group, Move, Observation, Recovery, Stage, Turn
+from workers.policy.group import REPEAT_S, Decision, Group, Stage, Turn
+from workers.policy.group_state import Move, Recovery
 from workers.policy.incidents import amend, new_incident, put
 from workers.policy.last_copy import must_save_copy
 from workers.policy.lineup import Lineup, best_lineup, shun, sizes
 from workers.policy.locating import without_storage
 from workers.policy.lost_nodes import FILES_LOST, losses
+from workers.policy.observation import Observation
 from workers.policy.vacating import at_rung, lacks_snapshot_memory, refuse_early, started_small, too_few_nodes
 from workers.policy.verdict import Verdict
 
@@ -102,7 +104,7 @@ def replace_nodes(group: Group, seen: Observation, now: float) -> Turn:
     if running and waited_s > max(limit_s, STOP_LIMIT_S):
         return lose_group(group, now, Reason.NODE_LOST, f"these nodes did not confirm the end of their ranks: {node_names(group, running)}")
     if running:
-        return Decision(group, (StopRanks(group.generation),), "StoppingRanks", now + REPEAT_S)
+        return Decision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)
     if _needs_lost_nodes(group, seen):
         return _await_lost_nodes(group, seen, now)
     if changed := next((a.status.problem for a in seen.others if a.status and a.status.input_changed), None):
@@ -144,7 +146,7 @@ def _await_lost_nodes(group: Group, seen: Observation, now: float) -> Decision:
 
 
 def _has_stopped(group: Group, status: AgentStatus | None) -> bool:
-    return status is not None and status.stopped and status.fenced >= group.generation
+    return status is not None and status.stopped and status.fenced >= group.generation.number
 
 
 def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
@@ -210,11 +212,11 @@ def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
 
 def _stays_broken(group: Group, place: NodePlace, now: float) -> bool:
     """Return whether restarts have not helped, and no drain has come. A monitor misses some faults, and a check moves no job."""
-    newest = [(i.cause, i.blamed_node) for i in group.incidents[-1:]]
+    newest = [(i.cause, i.blamed_node) for i in group.history.incidents[-1:]]
     if place.index in group.roster.draining or newest != [(Cause.HARDWARE, place.node_id)]:
         return False
-    step = group.best_step if group.reports_steps else group.counted_step or None
-    before = list(takewhile(lambda failure: (failure.cause, failure.step) == (Cause.HARDWARE, step), reversed(group.failures)))
+    step = group.progress.best_step if group.progress.reports_steps else group.progress.counted_step or None
+    before = list(takewhile(lambda failure: (failure.cause, failure.step) == (Cause.HARDWARE, step), reversed(group.history.failures)))
     return bool(before) and (now - before[-1].at >= MONITOR_S or len(before) + 1 >= TABLE[FailureClass.INFRASTRUCTURE].same)
 
 
@@ -231,7 +233,7 @@ def _seems_sick(group: Group, place: NodePlace) -> bool:
 
 def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> tuple[Group, tuple[Action, ...]]:
     """Ask training ranks to pause for a better lineup, or to vacate. Ranks without snapshots get SIGTERM, so that they can save."""
-    if group.move is None:
+    if group.generation.move is None:
         group = refuse_early(group, seen, now) if group.roster.vacates else group
         lineup = () if group.roster.vacates else _better_lineup(group, seen, now)
         if lineup is None or busy(seen) or any(r.ended_at for r in ranks):
@@ -241,9 +243,12 @@ def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], n
         why = "a node is being drained" if group.roster.short_since is not None else "more nodes are ready"
         why = why if group.roster.vacate is None or group.roster.refusal else group.roster.vacate.why
         move = Move(now, step, save=0 < len(lineup) < len(group.spec.nodes))
-        group = replace(group, move=move).say(now, EventReason.NODES_CHANGING, f"{why}, so {how}")
-    assert group.move is not None
-    return group, (TerminateRanks(group.generation) if group.move.step is None else PauseRanks(group.generation, group.move.step),)
+        group = group.with_generation(move=move).say(now, EventReason.NODES_CHANGING, f"{why}, so {how}")
+    generation = group.generation
+    assert generation.move is not None
+    if generation.move.step is None:
+        return group, (TerminateRanks(generation.number),)
+    return group, (PauseRanks(generation.number, generation.move.step),)
 
 
 def _can_pause(ranks: Iterable[RankReport]) -> bool:
@@ -257,25 +262,25 @@ def _better_lineup(group: Group, seen: Observation, now: float) -> Lineup | None
         return None
     lineup = best_lineup(group, now)
     is_trial = group.roster.short_since is None and len(lineup or ()) == len(group.spec.nodes)
-    if is_trial and (group.doubts or not _can_pause(group.ranks)):  # it would lose work, so it waits for the next failure
+    if is_trial and (group.log.doubts or not _can_pause(group.ranks)):  # it would lose work, so it waits for the next failure
         return None
     return None if lineup == group.spec.nodes else lineup
 
 
 def finish_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Turn | None:
     """Stop the ranks once they have paused, or exited after SIGTERM. None: they are still training."""
-    move = group.move  # None with paused ranks if the previous coordinator died before it saved its decision
+    move = group.generation.move  # None with paused ranks if the previous coordinator died before it saved its decision
     if move is not None and move.step is None:
         if any(r.ended_at is None for r in ranks) and now < move.at + grace_period(group.spec.timeouts.grace_s, ranks):
-            return Decision(group, (TerminateRanks(group.generation),), "GraceRunning", now + REPEAT_S)
+            return Decision(group, (TerminateRanks(group.generation.number),), "GraceRunning", now + REPEAT_S)
     elif not _have_paused(ranks, now):
         return None
     elif move is not None and move.save and (busy(seen) or common_pin([a.status for a in seen.agents if a.status], len(ranks))[0]):
         return Decision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
     if group.roster.vacates or at_rung(group):
-        return replace(group.go(Stage.SAVING, now), training=False, stacks_asked_at=None)
+        return group.stop_training(Stage.SAVING, now)
     group = _blame_sick_nodes(group, move.at if move is not None and move.step is None else now, now)
-    return replace(group.go(Stage.STOPPING, now), training=False, stacks_asked_at=None)
+    return group.stop_training(Stage.STOPPING, now)
 
 
 def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:

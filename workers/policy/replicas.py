@@ -20,8 +20,9 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_actions import DifferenceNamed, NameDifference, SeparateReplicas
-from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, all_stopped, holders
+from workers.policy.group import REPEAT_S, Decision, Group, Stage
 from workers.policy.inheriting import drop_stale, has_inherited, lineages
+from workers.policy.observation import Observation, all_stopped, holders
 from workers.policy.replica_state import Difference, Remedy
 from workers.policy.rollback import NEAR_STEPS, abandon, keep_good, roll_back
 from workers.policy.verdict import Verdict
@@ -99,7 +100,7 @@ def _collect_digests(group: Group, seen: Observation, of_samples: bool = False) 
 
 def _find_generation(group: Group, seen: Observation) -> int | None:
     """Return the generation whose state the nodes hold, maybe of a lost attempt. None if it is unknown or abandoned."""
-    generation = group.generation
+    generation = group.generation.number
     if group.restore is None and has_inherited(group, seen):
         if not all_stopped(seen) or drop_stale(group, seen):
             return None
@@ -139,7 +140,7 @@ def note_uncompared(group: Group, seen: Observation, restore: RestoreOrder) -> G
     stored = _stored_step(group)
     is_shared = restore.source is Source.PEER or group.spec.resources.processes_per_node > 1
     is_new = restore.source in (Source.MEMORY, Source.PEER) and restore.step > stored
-    was_noted = not group.training and group.replicas.uncompared_after is not None  # by a start that failed
+    was_noted = not group.generation.training and group.replicas.uncompared_after is not None  # by a start that failed
     may_hide = is_new and (was_noted or (is_shared and is_uncompared(group, seen, restore.step)))
     return group.with_replicas(uncompared_after=stored if may_hide else None)
 
@@ -198,7 +199,11 @@ def _announce(group: Group, arrays: str, now: float) -> Group:
 def repair_replicas(group: Group, now: float) -> Decision | None:
     """Roll all ranks back after an accident, whose gradients have reached them all, or to get a final checkpoint. None: no need."""
     found = group.replicas.difference
-    if found is None or found.generation != group.generation or not (found.remedy is Remedy.ROLL_BACK or _ends_unsaved(group, found)):
+    if (
+        found is None
+        or found.generation != group.generation.number
+        or not (found.remedy is Remedy.ROLL_BACK or _ends_unsaved(group, found))
+    ):
         return None
     if not found.evidence:
         return Decision(group, (), "NamingDifference", now + REPEAT_S)
@@ -218,13 +223,13 @@ def _ends_unsaved(group: Group, found: Difference) -> bool:
     if not _may_repeat(group, found):
         return False
     early = [rank for rank in group.ranks if rank.exit_code == 0 and (rank.step_at or 0.0) < found.found_at + SEPARATING_S]
-    return found.stage_is_unsaved or (len(early) == group.spec.world_size and group.replicas.bars(group.best_step or 0))
+    return found.stage_is_unsaved or (len(early) == group.spec.world_size and group.replicas.bars(group.progress.best_step or 0))
 
 
 def separate_replicas(group: Group, seen: Observation) -> tuple[SeparateReplicas, ...]:
     """Return the order for replicas that go on differing, until all nodes have it."""
     found = group.replicas.difference
-    if found is None or (found.remedy, found.generation) != (Remedy.SEPARATE, group.generation):
+    if found is None or (found.remedy, found.generation) != (Remedy.SEPARATE, group.generation.number):
         return ()
     is_missing = any(agent.status and not agent.status.separates_replicas for agent in seen.agents)
-    return (SeparateReplicas(group.generation),) if is_missing and group.stage in (Stage.TRAINING, Stage.ENDING) else ()
+    return (SeparateReplicas(group.generation.number),) if is_missing and group.stage in (Stage.TRAINING, Stage.ENDING) else ()

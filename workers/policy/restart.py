@@ -33,28 +33,14 @@ from workers.policy.failing import (
     stop_ranks,
 )
 from workers.policy.fetching import await_state, ranks_wait
-from workers.policy.group import (
-    AGENT_LOST_S,
-    AGENT_RETURN_S,
-    ONE_CLEANING_S,
-    REPEAT_S,
-    Decision,
-    Group,
-    Note,
-    Observation,
-    Stage,
-    Turn,
-    all_stopped,
-    copying,
-    gone_agents,
-    ranks_of,
-)
+from workers.policy.group import ONE_CLEANING_S, REPEAT_S, Decision, Group, Stage, Turn
 from workers.policy.hang_check import check_hang
 from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
 from workers.policy.incidents import now_training, remember_last_step, with_witnesses
 from workers.policy.last_copy import save_copy
 from workers.policy.lineup import best_lineup, keep_roster
 from workers.policy.lost_nodes import breaks
+from workers.policy.observation import AGENT_LOST_S, AGENT_RETURN_S, Note, Observation, all_stopped, copying, gone_agents, ranks_of
 from workers.policy.outputs import await_outputs
 from workers.policy.own_checkpoints import blame_checkpoint
 from workers.policy.protection import judge_protection, remember_protection
@@ -119,7 +105,7 @@ def _take_turn(group: Group, seen: Observation, now: float) -> Turn:
     if group.roster.vacates and group.stage in _BETWEEN_GENERATIONS and not _is_state_on_its_way(group):
         group = group.go(Stage.SAVING, now)
     if must_save_now(group, seen, now):
-        group = replace(group.go(Stage.SAVING, now), training=False, stacks_asked_at=None)
+        group = group.stop_training(Stage.SAVING, now)
     if group.roster.lost and group.stage in _BETWEEN_GENERATIONS:
         return after_loss(group, seen, now)
     if group.stage in (Stage.WARMING, Stage.LAUNCHING, Stage.TRAINING) and (crash := launcher_crash(group, seen, now)):
@@ -145,7 +131,7 @@ def _end_must_wait(group: Group, seen: Observation, now: float) -> bool:
 
 def is_known_cleaning(group: Group, note: Note, now: float) -> bool:
     """Return whether another node has just reported that its folders were cleaned."""
-    recent = (event.reason for event in group.events if now - event.at < ONE_CLEANING_S)
+    recent = (event.reason for event in group.log.events if now - event.at < ONE_CLEANING_S)
     return note.reason == EventReason.FOLDERS_CLEANED and note.reason in recent
 
 
@@ -155,7 +141,7 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
     for note in seen.notes:
         if is_needless_jump(group, note) or is_known_cleaning(group, note, now):
             continue
-        if not (note.again and any((e.reason, e.message, e.rank) == (note.reason, note.text, note.rank) for e in group.events)):
+        if not (note.again and any((e.reason, e.message, e.rank) == (note.reason, note.text, note.rank) for e in group.log.events)):
             group = group.say(now, note.reason, note.text, note.rank, note.generation)
     group = remember_last_step(group, seen.last_step)
     group = set_preparing(group, _preparing(group, seen), now)
@@ -169,9 +155,9 @@ def _remember(group: Group, seen: Observation, now: float) -> Group:
     group = remember_start(finish_rollback(replace(group, ranks=ranks)), now)
     group = settle_errors(report_nonfinite(group, ranks, now), now)
     steps = [r.step for r in ranks if r.step and not r.counted]
-    best = max([*steps, group.best_step or 0]) or None
-    longest = max([group.longest_pause, *(r.longest_pause for r in ranks if r.longest_pause is not None)])
-    group = replace(remember_counted(group, ranks), best_step=best, longest_pause=longest)
+    best = max([*steps, group.progress.best_step or 0]) or None
+    longest = max([group.progress.longest_pause, *(r.longest_pause for r in ranks if r.longest_pause is not None)])
+    group = remember_counted(group, ranks).with_progress(best_step=best, longest_pause=longest)
     return remember_protection(remember_later_stage(group, now), now)
 
 
@@ -218,15 +204,15 @@ def _launch(group: Group, seen: Observation, now: float) -> Turn:
     assert group.restore is not None
     if (disturbed := disturbance(group, seen, now)) is not None:
         return fail(group, now, disturbed)
-    if all(a.status and a.status.generation == group.generation for a in seen.agents):
+    if all(a.status and a.status.generation == group.generation.number for a in seen.agents):
         return group.go(Stage.TRAINING, now)
     problem = start_problem(group, seen, now)
     if problem is not None:
         return fail(group, now, problem)
     if now - group.since > LAUNCH_S + group.spec.timeouts.prepare_s * copying(seen):
         return fail(group, now, launch_timeout(now))
-    await_step = max(group.best_step or group.counted_step or 0, group.restore.reached_step) + 1
-    return Decision(group, (Launch(group.generation, group.restore, await_step),), "Launching", now + REPEAT_S)
+    await_step = max(group.progress.best_step or group.progress.counted_step or 0, group.restore.reached_step) + 1
+    return Decision(group, (Launch(group.generation.number, group.restore, await_step),), "Launching", now + REPEAT_S)
 
 
 def _train(group: Group, seen: Observation, now: float) -> Turn:
@@ -236,7 +222,7 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
         group = group.say(now, EventReason.ENDING, f"sent SIGTERM to all ranks; SIGKILL follows after {end.grace_s:.0f} s").go(
             Stage.ENDING, now
         )
-        return Decision(group, (TerminateRanks(group.generation),), "EndRequested", now + end.grace_s)
+        return Decision(group, (TerminateRanks(group.generation.number),), "EndRequested", now + end.grace_s)
     if (refusal := judge_protection(group, ranks, now)) is not None:
         return fail(group, now, refusal)
     if (repair := repair_replicas(group, now)) is not None:
@@ -251,7 +237,7 @@ def _train(group: Group, seen: Observation, now: float) -> Turn:
         if only_secondary(judged) and now < (until := _cause_known_at(seen, verdict.at)):
             return Decision(group, (), "WaitingForCulprit", until)
         excused = blame_storage(group, seen, now, verdict)
-        return excused or restart_after(group, ranks, now, blame_checkpoint(verdict, seen, ranks, group.failures))
+        return excused or restart_after(group, ranks, now, blame_checkpoint(verdict, seen, ranks, group.history.failures))
     all_exited = len(ranks) == group.spec.world_size and all(r.exit_code == 0 for r in ranks)
     if (
         started_small(group)
@@ -275,7 +261,7 @@ def _watch(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: 
         return fail(hang.group, now, hang.verdict) if hang.all_ranks else restart_after(hang.group, ranks, now, hang.verdict)
     group = hang.group
     freed: tuple[Action, ...] = (Unstage(),) if any(a.status and a.status.staged for a in seen.agents) and has_served(group, ranks) else ()
-    if not group.training:
+    if not group.generation.training:
         ready_at = training_since(group, ranks, now)
         if ready_at is not None and ready_at <= now:
             group = now_training(group, ranks, now)
@@ -305,7 +291,7 @@ def _all_exited(group: Group, seen: Observation, ranks: tuple[RankReport, ...], 
     unfinished = judge_unseen_files(missing, now) if unknown else judge_success(ranks, spec.success.steps, missing, now)
     if unfinished is not None:
         return fail(group, now, unfinished)
-    if not group.training:
+    if not group.generation.training:
         group = now_training(group, ranks, now)
     return await_outputs(group, seen, now) or group.go(Stage.FINISHING, now)
 
@@ -330,16 +316,16 @@ def _stop(group: Group, seen: Observation, now: float) -> Turn:
         return group.go(Stage.REPLACING, now)
     if group.recovery is not None and group.recovery.stopped_at is None:
         group = replace(group, recovery=replace(group.recovery, stopped_at=now))
-    if group.not_before is not None and now < group.not_before:
-        group = replace(group, since=group.not_before)  # a pause must not use up the time in which a lost agent may return
-        return Decision(group, (), "BackingOff", group.not_before)
+    if group.history.not_before is not None and now < group.history.not_before:
+        group = replace(group, since=group.history.not_before)  # a pause must not use up the time in which a lost agent may return
+        return Decision(group, (), "BackingOff", group.history.not_before)
     if not all(a.status and a.status.ready for a in seen.agents):
         return group.go(Stage.WARMING, now)
     return _start(group, seen, now)
 
 
 def _save(group: Group, seen: Observation, now: float) -> Turn:
-    if group.end is not None or group.outcome is not None:
+    if group.end is not None or group.result.outcome is not None:
         return saving(group, seen, now)
     if group.depends_on_holder and not (group.roster.vacates or at_rung(group)):
         return save_copy(group, seen, now)

@@ -16,10 +16,12 @@ from workers.policy.causes import Cause
 from workers.policy.ending import STOP_LIMIT_S, close_group, lose_group
 from workers.policy.failing import disturbance, fail, stop_ranks
 from workers.policy.fetching import state_is_ready
-from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn, all_stopped, holders
+from workers.policy.group import REPEAT_S, Decision, Group, Stage, Turn
+from workers.policy.group_state import Generation
 from workers.policy.incidents import count_lost_steps, lost_text, name_source
 from workers.policy.inheriting import drop_stale, has_inherited
 from workers.policy.locating import newest_generation, report_gone, skip_damaged, without_storage
+from workers.policy.observation import Observation, all_stopped, holders
 from workers.policy.repeating import is_doubtful_repeat, plan_repeat
 from workers.policy.replicas import note_uncompared
 from workers.policy.rollback import begin_repeat, drop_abandoned
@@ -48,7 +50,7 @@ def locate(group: Group, seen: Observation, now: float) -> Turn:
         return close_group(group, now, Outcome.FAILED, Reason.STORAGE_REFUSED, seen.refused)
     if (past := seen.run_ended) is not None:
         text = f"attempt {past.attempt} had already ended when its cluster was lost: {past.message}"
-        return close_group(replace(group, ended_at=past.at), now, past.outcome, past.reason, text)
+        return close_group(group.with_result(ended_at=past.at), now, past.outcome, past.reason, text)
     if seen.catalog is None:
         if now - group.since > STORAGE_S:
             return _storage_away(group, seen, now, f"checkpoints cannot be listed: {seen.catalog_problem or 'storage does not respond'}")
@@ -58,7 +60,7 @@ def locate(group: Group, seen: Observation, now: float) -> Turn:
 
 def _from_storage(group: Group, seen: Observation, now: float, catalog: tuple[CheckpointFound, ...], newest: RestoreOrder | None) -> Turn:
     """Restore the newest undamaged checkpoint, unless the state in memory (``newest``) is as new."""
-    barred = group.barred
+    barred = group.stored.barred
     left = [c for c in drop_abandoned(group, catalog) if c.url not in barred]
     sound = [c for c in left if c.problem is None or c.problem.why is not Unfit.DAMAGED]
     if newest is not None and not any(c.step > newest.step or (c.step == newest.step and is_doubtful_repeat(group, c.step)) for c in sound):
@@ -69,30 +71,31 @@ def _from_storage(group: Group, seen: Observation, now: float, catalog: tuple[Ch
         return _unfit(group, seen, now, sound[0], ReadCatalog(group.since))
     if sound:
         return _choose_checkpoint(group, sound[0]).go(Stage.STAGING, now)
-    bad = [*group.excluded, *left]
+    bad = [*group.stored.excluded, *left]
     if bad:
         listed = "; ".join(f"step {c.step}: {c.problem}" for c in bad[:10])
         message = f"no checkpoint can be restored, and starting from zero would lose all steps. {listed}"
         return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
     if group.spec.origin is None and any(map(group.has_abandoned, catalog)):
         return _launch_from(group, seen, now, RestoreOrder(Source.NONE, 0))
-    committed = max([group.spec.committed_step, *(c.step for c in group.checkpoints)])
+    committed = max([group.spec.committed_step, *(c.step for c in group.stored.checkpoints)])
     if committed:
-        where = "storage" if group.spec.origin is None or group.checkpoints else f"storage of {group.spec.origin.source}"
+        where = "storage" if group.spec.origin is None or group.stored.checkpoints else f"storage of {group.spec.origin.source}"
         message = f"the checkpoint of step {committed} is missing from {where}. Put it back and retry the job, or submit a new one"
         return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
-    if group.best_step and not group.is_rolling_back:
-        text = f"there is no snapshot or checkpoint yet, so {group.best_step} steps are repeated"
+    if group.progress.best_step and not group.is_rolling_back:
+        text = f"there is no snapshot or checkpoint yet, so {group.progress.best_step} steps are repeated"
         group = group.say(now, EventReason.RESTORING, text)
     return _launch_from(group, seen, now, RestoreOrder(Source.NONE, 0))
 
 
 def _choose_checkpoint(group: Group, found: CheckpointFound) -> Group:
     """Restore ``found``, or its base to verify the resume. A base gets only one try."""
-    is_first_try = group.first and group.bypassed is None
+    is_first_try = group.first and group.stored.bypassed is None
     if found.base is None or not is_first_try or found.world_size != group.spec.world_size:
         return replace(group, restore=_order_for(group, found))
-    return replace(group, bypassed=found, restore=RestoreOrder(Source.STORAGE, found.base.step, found.base.url, newest_step=found.step))
+    group = group.with_stored(bypassed=found)
+    return replace(group, restore=RestoreOrder(Source.STORAGE, found.base.step, found.base.url, newest_step=found.step))
 
 
 def _order_for(group: Group, found: CheckpointFound) -> RestoreOrder:
@@ -159,7 +162,7 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
     group = count_lost_steps(group, restore)
     group = note_uncompared(group, seen, restore)
     recovery = group.recovery
-    if (group.move is not None or group.unfetched) and (recovery is None or recovery.incident.cause == Cause.SICK_NODE):
+    if (group.generation.move is not None or group.unfetched) and (recovery is None or recovery.incident.cause == Cause.SICK_NODE):
         group = group.say(now, EventReason.RESTORING, _moved_text(group, restore))
     elif recovery is None and restore.source == Source.STORAGE:
         repeat = f", by way of step {restore.step} to verify the resume" if restore.newest_step else ""
@@ -169,20 +172,17 @@ def _launch_from(group: Group, seen: Observation, now: float, restore: RestoreOr
     group = replace(
         group.go(Stage.LAUNCHING, now),
         spec=group.spec if group.spec.owns_folder else replace(group.spec, owns_folder=True),  # the listing has claimed it
-        move=None,
-        generation=newest_generation(group, seen) + 1,
+        generation=Generation(newest_generation(group, seen) + 1),
         restore=replace(restore, separates_replicas=group.replicas.stay_apart),
-        training=False,
-        nonfinite=(),
     )
     group = begin_resume(group, restore)
     return group if restore.pending else state_is_ready(group)
 
 
 def _moved_text(group: Group, restore: RestoreOrder) -> str:
-    if group.best_step is None:
+    if group.progress.best_step is None:
         return "the script starts again, and continues from whatever it saved itself"
-    lost = max(0, group.best_step - restore.reached_step)
+    lost = max(0, group.progress.best_step - restore.reached_step)
     return f"training continues after step {restore.reached_step}, from {name_source(restore.source)}; {lost_text(group, lost)}"
 
 
@@ -196,5 +196,6 @@ def _disturbed(group: Group, seen: Observation, now: float) -> Turn | None:
 
 def _cannot_start(group: Group, seen: Observation, now: float, away: Verdict) -> Decision:
     """Handle an agent that ended before the launch. This counts as a generation, so that budgets apply."""
-    group = replace(group, generation=newest_generation(group, seen) + 1, restore=None)
+    group = group.with_generation(number=newest_generation(group, seen) + 1)
+    group = replace(group, restore=None)
     return fail(group, now, away)

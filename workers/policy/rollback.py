@@ -15,7 +15,8 @@ from workers.contract.messages import FailureClass, FollowUp, Incident, Outcome
 from workers.contract.protection import KEPT_ROLLBACKS, Rollback
 from workers.policy.actions import StopRanks
 from workers.policy.causes import Cause
-from workers.policy.group import REPEAT_S, Decision, Group, Recovery, Stage
+from workers.policy.group import REPEAT_S, Decision, Group, Stage
+from workers.policy.group_state import Recovery
 from workers.policy.incidents import new_incident, put
 from workers.policy.verdict import Verdict
 
@@ -42,8 +43,8 @@ def roll_back(group: Group, now: float, verdict: Verdict, good_step: int, bad_st
     kind = FailureClass.UNKNOWN if verdict.kind is FailureClass.USER else verdict.kind  # only a fault that returns is the script's
     incident = replace(_open_incident(group, verdict, now), kind=kind, action_reason="the job rolls back")
     group = put(abandon(group, verdict.cause, good_step, bad_step), incident).say(now, EventReason.FAILURE, incident.message, verdict.rank)
-    group = replace(group.go(Stage.STOPPING, now), recovery=Recovery(incident, now), training=False, stacks_asked_at=None)
-    return Decision(group, (StopRanks(group.generation),), "RollingBack", now + REPEAT_S)
+    group = replace(group.stop_training(Stage.STOPPING, now), recovery=Recovery(incident, now))
+    return Decision(group, (StopRanks(group.generation.number),), "RollingBack", now + REPEAT_S)
 
 
 def stop_ruined(group: Group, now: float, verdict: Verdict, good_step: int, reason: Reason, why: str) -> Decision:
@@ -56,7 +57,7 @@ def stop_ruined(group: Group, now: float, verdict: Verdict, good_step: int, reas
     incident = replace(_open_incident(group, verdict, now), action=FollowUp.STOP, action_reason=why)
     group = put(group, incident).say(now, EventReason.FAILURE, incident.message, verdict.rank)
     group = group.close(now, Outcome.FAILED, reason, f"{verdict.evidence}; {why}")
-    return Decision(group, (StopRanks(group.generation),), reason, now + REPEAT_S)
+    return Decision(group, (StopRanks(group.generation.number),), reason, now + REPEAT_S)
 
 
 def _open_incident(group: Group, verdict: Verdict, now: float) -> Incident:
@@ -70,7 +71,7 @@ def _first_step(group: Group) -> int:
 
 def abandon(group: Group, cause: Cause, good_step: int, bad_step: int) -> Group:
     """Give up all states after ``good_step``. The next start rolls back, in whichever attempt it comes."""
-    rollback = Rollback(cause.value, group.spec.attempt, group.generation, max(good_step, _first_step(group)), bad_step)
+    rollback = Rollback(cause.value, group.spec.attempt, group.generation.number, max(good_step, _first_step(group)), bad_step)
     group = keep_good(group, rollback.good_step)
     if cause is not Cause.NON_FINITE or (group.verification.differing_step or 0) > good_step:  # else a wrong resume may have caused the NaN
         group = group.with_verification(differing_step=None)
@@ -100,13 +101,14 @@ def begin_repeat(group: Group, restore: RestoreOrder, now: float) -> Group:
     if restore.reached_step <= _first_step(group):
         text = f"the job has written no good checkpoint, so it goes back to its start at step {restore.step} and repeats all its steps"
     group = _amend(group, good_step=restore.reached_step).say(now, EventReason.RESTORING, text)
-    failures = tuple(replace(f, step=None) if (f.step or 0) > restore.reached_step else f for f in group.failures)
-    return replace(group, best_step=restore.reached_step or None, failures=failures)
+    failures = tuple(replace(f, step=None) if (f.step or 0) > restore.reached_step else f for f in group.history.failures)
+    group = group.with_progress(best_step=restore.reached_step or None)
+    return group.with_history(failures=failures)
 
 
 def finish_rollback(group: Group) -> Group:
     """Trust the nodes' memory again once all ranks train from the good state. Their agents have removed the newer snapshots."""
-    if not group.is_rolling_back or not group.stepping or group.generation <= group.protection.rollbacks[-1].generation:
+    if not group.is_rolling_back or not group.stepping or group.generation.number <= group.protection.rollbacks[-1].generation:
         return group
     return _amend(group, good_step=group.protection.rollbacks[-1].good_step, is_done=True)
 

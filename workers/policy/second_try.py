@@ -32,10 +32,10 @@ SKIPPED = (
 
 def choose_pause(group: Group, blamed: RankReport, now: float) -> int:
     """Return the seconds before the next try. ``group`` lacks the new failure."""
-    step = group.reached_step or 0
+    step = group.progress.reached_step or 0
     own_steps = step - (group.spec.origin.step if group.spec.origin else 0)
     trained_s = max(now - (group.started_at or now), own_steps * (blamed.step_seconds or 0.0))  # steps also cover earlier attempts
-    since_errors = [now - f.at for f in group.failures if f.kind == FailureClass.USER and (not step or f.step != step)]
+    since_errors = [now - f.at for f in group.history.failures if f.kind == FailureClass.USER and (not step or f.step != step)]
     return int(min(LONGEST_PAUSE_S, PAUSE_SHARE * min([trained_s, *since_errors])))
 
 
@@ -48,18 +48,18 @@ def request_rerun(group: Group, crash: Failure, blamed: RankReport | None) -> Fa
     rank = blamed or min(group.ranks, key=lambda each: each.step or 0, default=None)
     if rank is None or rank.restored is None or not rank.step or rank.step < (crash.step or 0) - 1:  # other ranks may be a step ahead
         return crash
-    earlier = [f for f in group.failures if f.signature == crash.signature]
+    earlier = [f for f in group.history.failures if f.signature == crash.signature]
     is_second = _count_crashes(group, rank.step) > 0 or any(f.may_skip for f in earlier[-1:])
     return replace(crash, rerun_step=rank.step, may_skip=not is_second)
 
 
 def _count_crashes(group: Group, step: int) -> int:
-    return sum(f.rerun_step == step and f.kind in CRASH_CLASSES for f in group.failures)
+    return sum(f.rerun_step == step and f.kind in CRASH_CLASSES for f in group.history.failures)
 
 
 def is_crash_untested(group: Group, step: int) -> bool:
     """Return whether the next start should run ``step`` again, to see if a crash returns."""
-    later = takewhile(lambda f: f.rerun_step != step, reversed(group.failures))
+    later = takewhile(lambda f: f.rerun_step != step, reversed(group.history.failures))
     keeps_failing = sum(map(is_crash, later)) >= MAX_FAILED_RERUNS
     return _count_crashes(group, step) == 1 and not keeps_failing and not _has_abandoned_repeat(group, step)
 
@@ -67,7 +67,7 @@ def is_crash_untested(group: Group, step: int) -> bool:
 def _has_abandoned_repeat(group: Group, step: int) -> bool:
     """``abandon_repeat`` costs no budget, so it must not loop."""
     was_repeating = group.restore is not None and group.restore.newest_step == step
-    has_new_incident = group.recovery is not None and group.recovery.incident.generation == group.generation
+    has_new_incident = group.recovery is not None and group.recovery.incident.generation == group.generation.number
     return was_repeating and not has_new_incident
 
 
@@ -75,31 +75,33 @@ def choose_rerun_base(group: Group, newest_step: int, headers: Collection[Sketch
     """Return the older step from which the failed code runs again, if ``newest_step`` could skip it.
 
     ``headers``: the sketches of the older states that can be restored. Only an error that the job has had before is worth a long way."""
-    errors = {f.signature for f in group.failures if f.rerun_step == newest_step and f.kind not in CRASH_CLASSES}
+    errors = {f.signature for f in group.history.failures if f.rerun_step == newest_step and f.kind not in CRASH_CLASSES}
     if not errors and is_crash_untested(group, newest_step):
         return max((header.base_step for header in headers if newest_step - header.base_step <= MAX_CRASH_RERUN_STEPS), default=None)
     if not errors or _has_abandoned_repeat(group, newest_step):
         return None
-    has_returned = any(f.signature in errors and f.rerun_step != newest_step for f in group.failures)
+    has_returned = any(f.signature in errors and f.rerun_step != newest_step for f in group.history.failures)
     return max((header.base_step for header in headers if has_returned or is_worth_repeating(header, newest_step)), default=None)
 
 
 def settle_errors(group: Group, now: float, has_finished: bool = False) -> Group:
     """Close the errors that all ranks have come past. Warn about those whose code may not have run again."""
-    for step in sorted({f.rerun_step for f in group.failures if f.rerun_step is not None}):
+    for step in sorted({f.rerun_step for f in group.history.failures if f.rerun_step is not None}):
         if not has_finished and sum((rank.step or 0) > step for rank in group.ranks) < group.spec.world_size:
             continue
         if all(_has_repeated(group, rank, step) for rank in group.ranks):
             group = revoke_skip(group, step)  # unused, so the next such crash gets it
-        elif not all(f.may_skip for f in group.failures if f.rerun_step == step):
-            failed = group.incidents[-1].generation if group.incidents else group.generation - 1
+        elif not all(f.may_skip for f in group.history.failures if f.rerun_step == step):
+            failed = group.history.incidents[-1].generation if group.history.incidents else group.generation.number - 1
             group = group.say(now, EventReason.WORK_SKIPPED, SKIPPED.format(step=step, job=group.spec.job_id), generation=failed)
-        group = replace(group, failures=tuple(replace(f, rerun_step=None) if f.rerun_step == step else f for f in group.failures))
+        group = group.with_history(
+            failures=tuple(replace(f, rerun_step=None) if f.rerun_step == step else f for f in group.history.failures)
+        )
     return group
 
 
 def revoke_skip(group: Group, step: int) -> Group:
-    return replace(group, failures=tuple(replace(f, may_skip=False) if f.rerun_step == step else f for f in group.failures))
+    return group.with_history(failures=tuple(replace(f, may_skip=False) if f.rerun_step == step else f for f in group.history.failures))
 
 
 def _has_repeated(group: Group, rank: RankReport, step: int) -> bool:

@@ -14,7 +14,8 @@ from workers.contract.messages import FollowUp, RankReport
 from workers.policy.actions import RestartRank
 from workers.policy.budget import charge
 from workers.policy.causes import Cause
-from workers.policy.group import Group, RankRestart, Stage, Turn
+from workers.policy.group import Group, Stage, Turn
+from workers.policy.group_state import RankRestart
 from workers.policy.incidents import new_incident, put, recovered
 from workers.policy.replacing import rank_failed
 from workers.policy.verdict import Verdict, failed
@@ -23,8 +24,8 @@ from workers.policy.verdict import Verdict, failed
 def needed(group: Group, ranks: tuple[RankReport, ...]) -> tuple[RankReport, ...]:
     """Return the serving ranks whose failure would matter, and has not been handled. ``ranks``: those that train."""
     done = bool(ranks) and all(r.exit_code == 0 for r in ranks)
-    handled = {restart.order for restart in group.rank_restarts}
-    current = (r for r in group.serving if r.generation == group.generation and _order(r) not in handled)
+    handled = {restart.order for restart in group.generation.rank_restarts}
+    current = (r for r in group.serving if r.generation == group.generation.number and _order(r) not in handled)
     return tuple(r for r in current if not (done and (r.exit_code == 0 or _restarts_alone(r))))
 
 
@@ -33,28 +34,30 @@ def restart_after(group: Group, ranks: tuple[RankReport, ...], now: float, verdi
     serving = needed(group, ranks)
     blamed = next((r for r in serving if r.rank == verdict.rank and _restarts_alone(r)), None)
     others_failed = any(failed(r) and not _restarts_alone(r) for r in (*ranks, *serving))
-    connecting = not group.training or (group.reports_steps and not group.stepping)
+    connecting = not group.generation.training or (group.progress.reports_steps and not group.stepping)
     # Leaving a sick node takes a new generation.
     if blamed is None or others_failed or connecting or verdict.cause == Cause.HARDWARE or blamed.node_index in group.roster.sick:
         return rank_failed(group, now, verdict)
     charged, stop_reason = charge(group, now, verdict)
     if stop_reason is not None:
         return rank_failed(group, now, verdict)
-    number = group.ranks_restarted + 1
+    number = group.history.ranks_restarted + 1
     incident = replace(new_incident(group, verdict, blamed.node_id, now), number=number, action=FollowUp.RESTART_RANK, lost_steps=0)
-    restart = RankRestart(_order(blamed), incident, now, charged.not_before or now)
-    group = replace(charged, rank_restarts=(*group.rank_restarts, restart), ranks_restarted=number, stacks_asked_at=None)
+    restart = RankRestart(_order(blamed), incident, now, charged.history.not_before or now)
+    restarts = (*group.generation.rank_restarts, restart)
+    group = charged.with_generation(rank_restarts=restarts, stacks_asked_at=None)
+    group = group.with_history(ranks_restarted=number)
     return put(group, incident).say(now, EventReason.FAILURE, incident.message, blamed.rank)
 
 
 def tend_restarts(group: Group, now: float) -> tuple[Group, tuple[RestartRank, ...]]:
     """Order each restart until the new process runs. Close its incident at the next step."""
-    if not group.rank_restarts:
+    if not group.generation.rank_restarts:
         return group, ()
     if group.stage not in (Stage.TRAINING, Stage.FINISHING):  # the next generation that trains closes the incidents
-        return replace(group, rank_restarts=()), ()
+        return group.with_generation(rank_restarts=()), ()
     orders = []
-    for restart in group.rank_restarts:
+    for restart in group.generation.rank_restarts:
         new = next((r for r in group.serving if r.rank == restart.order.rank and r.restarts > restart.order.restarts), None)
         if (at := _continued_at(group, new, now)) is not None:
             group = _close(group, restart, at, now)
@@ -69,7 +72,7 @@ def _continued_at(group: Group, new: RankReport | None, now: float) -> float | N
         return now
     if new is None or new.started_at is None:
         return None
-    if not group.reports_steps:
+    if not group.progress.reports_steps:
         return new.started_at
     step_at = min((r.step_at or 0.0 for r in group.ranks), default=0.0)
     return step_at if step_at > new.started_at else None
@@ -77,7 +80,8 @@ def _continued_at(group: Group, new: RankReport | None, now: float) -> float | N
 
 def _close(group: Group, restart: RankRestart, at: float, now: float) -> Group:
     incident = recovered(restart.incident, at)
-    group = replace(put(group, incident), rank_restarts=tuple(other for other in group.rank_restarts if other is not restart))
+    others = tuple(other for other in group.generation.rank_restarts if other is not restart)
+    group = put(group, incident).with_generation(rank_restarts=others)
     text = f"{incident.cause}: recovered in {incident.recovery_seconds:.3f} s; the other ranks kept running"
     return group.say(now, EventReason.RECOVERED, text, incident.blamed_rank)
 

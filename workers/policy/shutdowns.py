@@ -9,9 +9,10 @@ from dataclasses import replace
 
 from workers.contract.messages import Grant, Vacate
 from workers.policy.fetching import ranks_wait
-from workers.policy.group import Group, Observation, Shutdown, Stage, ranks_of
+from workers.policy.group import Group, Stage
 from workers.policy.inheriting import has_inherited
 from workers.policy.lineup import sizes
+from workers.policy.observation import Observation, Shutdown, ranks_of
 
 GRANT_S = 4.0  # for the server to grant other nodes
 MOVE_S = 60.0  # for those to get ready
@@ -63,13 +64,13 @@ def _choose_vacate(group: Group, seen: Observation, grant: Grant, now: float) ->
 
 def _awaits_inherited_state(group: Group, seen: Observation) -> bool:
     """Return whether the nodes may keep snapshots of a lost attempt. The group can save these only after it has launched from them."""
-    if group.spec.inherits is None or group.generation >= group.spec.first_generation or group.roster.lost:
+    if group.spec.inherits is None or group.generation.number >= group.spec.first_generation or group.roster.lost:
         return False
     return has_inherited(group, seen) or any(agent.status is None for agent in seen.agents)
 
 
 def _saving_s(group: Group) -> float:
-    return MARGIN_S + 2 * max((checkpoint.write_seconds for checkpoint in group.checkpoints[-1:]), default=0.0)
+    return MARGIN_S + 2 * max((checkpoint.write_seconds for checkpoint in group.stored.checkpoints[-1:]), default=0.0)
 
 
 def _move_by(group: Group, shutdown: Shutdown) -> float:
@@ -87,7 +88,7 @@ def must_save_now(group: Group, seen: Observation, now: float) -> bool:
     if any(rank.ended_at is not None for rank in ranks):
         return False
     if not any(rank.restored_at for rank in ranks):
-        return not (group.training or group.roster.untried or has_own_progress(group, seen))
+        return not (group.generation.training or group.roster.untried or has_own_progress(group, seen))
     has_snapshots = all(rank.restored_at and not rank.has_stepped_down for rank in ranks)
     return has_snapshots and any(now >= (shutdown.since + shutdown.deadline) / 2 for shutdown in pressing)
 
@@ -107,8 +108,8 @@ def would_strand_files(group: Group, seen: Observation) -> bool:
 
 def have_all_ranks_ended(group: Group, seen: Observation) -> bool:
     """Return whether the group has ended, and every node has confirmed that it runs no rank and will start none."""
-    if group.stage is not Stage.ENDED or group.is_outdated or group.outcome is None:
+    if group.stage is not Stage.ENDED or group.result.is_outdated or group.result.outcome is None:
         return False
-    if group.generation < group.spec.first_generation:
+    if group.generation.number < group.spec.first_generation:
         return group.roster.vacates
-    return all(agent.status and agent.status.stopped and agent.status.fenced >= group.generation for agent in seen.agents)
+    return all(agent.status and agent.status.stopped and agent.status.fenced >= group.generation.number for agent in seen.agents)

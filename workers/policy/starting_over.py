@@ -23,34 +23,34 @@ REMEDIES = {
 def remember_start(group: Group, now: float) -> Group:
     """Judge each generation's start once, by rank 0. Call it before the group takes the steps of its ranks."""
     starts, rank = group.protection.starts, group.ranks[0]
-    if starts.generation != group.generation:
-        step_before = group.best_step if group.reports_steps else group.counted_step
-        starts = replace(starts, generation=group.generation, kind=None, step_before=step_before)
+    if starts.generation != group.generation.number:
+        step_before = group.progress.best_step if group.progress.reports_steps else group.progress.counted_step
+        starts = replace(starts, generation=group.generation.number, kind=None, step_before=step_before)
     if rank.rank != 0:
         return group.with_protection(starts=starts)
-    shows_no_steps = group.generation > 0 and starts.step_before is None and is_unseen(group, now)
+    shows_no_steps = group.generation.number > 0 and starts.step_before is None and is_unseen(group, now)
     judged = _follow_start(starts, rank, shows_no_steps)
-    return _warn(group.with_protection(starts=judged), f"Generation {group.generation}", starts, judged, rank, now)
+    return _warn(group.with_protection(starts=judged), f"Generation {group.generation.number}", starts, judged, rank, now)
 
 
 def remember_later_stage(group: Group, now: float) -> Group:
     """Judge the starts of a ``LaterStage`` by the same rules. Call it after the group has taken the steps of its ranks."""
-    later, after_step = group.protection.later_stage, group.best_step or 0
+    later, after_step = group.protection.later_stage, group.progress.best_step or 0
     if later and (later.after_step < after_step or group.ranks[0].counted):
         group, later = group.with_protection(later_stage=None), None
     if not _runs_later_stage(group.ranks[0], later):
         return group
-    later = later or LaterStage(after_step, group.generation, starts=StartHistory(group.generation))
+    later = later or LaterStage(after_step, group.generation.number, starts=StartHistory(group.generation.number))
     starts, rank = later.starts, _as_counted(group.ranks[0])
-    if starts.generation != group.generation:
+    if starts.generation != group.generation.number:
         later = replace(later, previous_generation=starts.generation, resumed_step=None)
-        starts = replace(starts, generation=group.generation, kind=None, step_before=later.step)
+        starts = replace(starts, generation=group.generation.number, kind=None, step_before=later.step)
     judged = _follow_start(starts, rank, shows_no_steps=later.previous_generation is not None and later.step is None)
     later = replace(later, starts=judged)
     if rank.step:
         step = rank.step if rank.loaded_step is not None or judged.counts_from_zero else 0
         later = replace(later, step=step, resumed_step=0 if judged.counts_from_zero else rank.loaded_step or None)
-    subject = f"In generation {group.generation}, the training after step {after_step:,}"
+    subject = f"In generation {group.generation.number}, the training after step {after_step:,}"
     return _warn(group.with_protection(later_stage=later), subject, starts, judged, rank, now)
 
 

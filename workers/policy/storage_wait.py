@@ -15,9 +15,11 @@ from workers.policy.causes import Cause
 from workers.policy.ending import lose_group
 from workers.policy.failing import not_ready, unready
 from workers.policy.final_checkpoint import nodes_without_storage
-from workers.policy.group import REPEAT_S, Decision, Group, Observation, Recovery, Stage, Turn, all_stopped, gone_agents, storage_problem
+from workers.policy.group import REPEAT_S, Decision, Group, Stage, Turn
+from workers.policy.group_state import Recovery
 from workers.policy.incidents import amend, new_incident, put
 from workers.policy.locating import without_storage
+from workers.policy.observation import Observation, all_stopped, gone_agents, storage_problem
 from workers.policy.verdict import Verdict
 
 FREE_NODES_S = 300.0  # then a group whose state is safe ends its attempt
@@ -40,7 +42,7 @@ def blame_storage(group: Group, seen: Observation, now: float, verdict: Verdict)
         excused = Verdict(FailureClass.INFRASTRUCTURE, Cause.STORAGE_UNAVAILABLE, None, evidence, "storage", verdict.at, verdict.excerpt)
         incident = new_incident(group, excused, None, now)
         group = replace(put(group, incident), recovery=Recovery(incident, now)).say(now, EventReason.FAILURE, incident.message)
-    group = replace(group.go(Stage.STOPPING, now), training=False, stacks_asked_at=None)
+    group = group.stop_training(Stage.STOPPING, now)
     return group.waiting_for_storage(now, problem, needs_writes=has_exited)
 
 
@@ -63,10 +65,10 @@ def await_storage(group: Group, seen: Observation, now: float) -> Turn | None:
         if group.recovery is not None and not group.recovery.incident.hint:
             group = amend(group, hint="the restart had to wait for the storage")
         return group.waiting_for_storage(now, problem)
-    is_stopped = all_stopped(seen) and all(a.status and a.status.fenced >= group.generation for a in seen.agents)
+    is_stopped = all_stopped(seen) and all(a.status and a.status.fenced >= group.generation.number for a in seen.agents)
     if is_stopped and now - wait.since > FREE_NODES_S and (freed := _free_nodes(group, seen, now, problem)):
         return freed
-    return Decision(group, () if is_stopped else (StopRanks(group.generation),), "WaitingForStorage", now + REPEAT_S)
+    return Decision(group, () if is_stopped else (StopRanks(group.generation.number),), "WaitingForStorage", now + REPEAT_S)
 
 
 def _free_nodes(group: Group, seen: Observation, now: float, problem: str) -> Decision | None:

@@ -14,7 +14,8 @@ from keepstep.reasons import COPIES_BLOCK, EventReason, Reason
 from workers.contract.messages import Outcome
 from workers.policy.ending import close_group
 from workers.policy.final_checkpoint import save_last
-from workers.policy.group import REPEAT_S, Decision, Group, Observation, Stage, Turn
+from workers.policy.group import REPEAT_S, Decision, Group, Stage, Turn
+from workers.policy.observation import Observation
 
 
 def lacks_snapshot_memory(seen: Observation) -> bool:
@@ -50,7 +51,7 @@ def save_and_vacate(group: Group, seen: Observation, now: float) -> Turn:
     last = save_last(group, seen, now) if group.may_hold_state else None
     if isinstance(last, tuple):
         return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
-    if last is None and group.checkpoints and group.checkpoints[-1].url in group.damaged:
+    if last is None and group.stored.checkpoints and group.stored.checkpoints[-1].url in group.stored.damaged:
         last = "its checkpoint was damaged when it was read back"
     if at_rung(group):  # also without a checkpoint, because it would pause again after each step
         unsaved = f"its newest state could not be saved: {last}" if last else ""

@@ -10,7 +10,8 @@ from keepstep.protocol.verification import SketchHeader, Verification
 from keepstep.reasons import EventReason
 from workers.contract.agent_messages import MergedVerdict, RestoreOrder
 from workers.contract.messages import Incident, RankReport, ResumeResult
-from workers.policy.group import KEPT_INCIDENTS, Group, Note, Observation, Stage
+from workers.policy.group import KEPT_INCIDENTS, Group, Stage
+from workers.policy.observation import Note, Observation
 
 MAX_REPEAT_SECONDS = 10.0  # for several steps. A single step may take any time
 VERDICT_S = 30.0  # of new steps; a rank that has no verdict by then could not write it
@@ -82,7 +83,7 @@ def begin_resume(group: Group, restore: RestoreOrder) -> Group:
     if restore.source is not Source.NONE or group.recovery is not None:
         exemption = find_exemption(group, restore)
         steps = restore.reached_step - restore.step
-        resumes += (ResumeResult(group.generation, Verification.UNVERIFIED if exemption else None, exemption, steps),)
+        resumes += (ResumeResult(group.generation.number, Verification.UNVERIFIED if exemption else None, exemption, steps),)
     return group.with_verification(resumes=resumes[-KEPT_INCIDENTS:])
 
 
@@ -94,8 +95,10 @@ def judge_resume(group: Group, seen: Observation, now: float, is_over: bool = Fa
     by_node = (agent.status.verdict for agent in seen.agents if agent.status)
     merged = merge_verdicts([each for each in by_node if each and each.worst.generation == generation])
     is_known = merged is not None and (merged.answered >= group.spec.world_size or merged.worst.verification is Verification.DIFFERS)
-    is_awaited = any(map(_lacks_verdict, group.incidents)) or group.stage is Stage.ENDED
-    if not (is_known or (is_over and is_awaited) or (group.training and group.ranks and all(map(_is_past_verdict, group.ranks)))):
+    is_awaited = any(map(_lacks_verdict, group.history.incidents)) or group.stage is Stage.ENDED
+    if not (
+        is_known or (is_over and is_awaited) or (group.generation.training and group.ranks and all(map(_is_past_verdict, group.ranks)))
+    ):
         return group
     if merged is None:
         return _conclude(group, now, Verification.UNVERIFIED, "The ranks compared no step after this restart")
@@ -125,9 +128,9 @@ def _conclude(group: Group, now: float, verification: Verification, detail: str)
         return group.say(now, reason, detail, generation=resume.generation)
     restore = group.restore
     if restore is not None and (step := restore.reached_step if restore.source is Source.STORAGE else restore.held_step):
-        group = replace(group, kept_step=group.kept_step or step).with_verification(differing_step=restore.held_step)
-        which = "the restart" if group.kept_step == restore.reached_step else "the first such restart"
-        detail += f". KeepStep keeps the state from before {which} as the checkpoint of step {group.kept_step}"
+        group = group.with_stored(kept_step=group.stored.kept_step or step).with_verification(differing_step=restore.held_step)
+        which = "the restart" if group.stored.kept_step == restore.reached_step else "the first such restart"
+        detail += f". KeepStep keeps the state from before {which} as the checkpoint of step {group.stored.kept_step}"
     return group.say(now, EventReason.RESUME_DIFFERS, f"{detail}. {REMEDY}", generation=resume.generation)
 
 
@@ -139,14 +142,14 @@ def is_needless_jump(group: Group, note: Note) -> bool:
 
 def complete_incidents(group: Group) -> Group:
     """Copy the newest resume's verdict into the incidents that it has closed."""
-    if not group.verification.resumes or group.verification.is_pending or not any(map(_lacks_verdict, group.incidents)):
+    if not group.verification.resumes or group.verification.is_pending or not any(map(_lacks_verdict, group.history.incidents)):
         return group
     resume = group.verification.resumes[-1]
 
     def completed(incident: Incident) -> Incident:
         return replace(incident, verification=resume.verification, verification_detail=resume.verification_detail)
 
-    return replace(group, incidents=tuple(completed(each) if _lacks_verdict(each) else each for each in group.incidents))
+    return group.with_history(incidents=tuple(completed(each) if _lacks_verdict(each) else each for each in group.history.incidents))
 
 
 def _lacks_verdict(incident: Incident) -> bool:

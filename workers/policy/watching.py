@@ -14,9 +14,10 @@ from keepstep.protocol.report import RankPhase
 from keepstep.reasons import Reason
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import RankReport
-from workers.policy.group import Group, Observation
+from workers.policy.group import Group
 from workers.policy.hangs import STOPPED, Silence
 from workers.policy.heartbeats import heartbeat_s
+from workers.policy.observation import Observation
 
 EXIT_S = 5.0  # a rank whose script raised an exception has this long to exit
 QUIET_S = 1.0  # a script that has not called keepstep.start() by then reports no steps
@@ -49,7 +50,7 @@ def training_since(group: Group, ranks: tuple[RankReport, ...], now: float) -> f
     is_draining = any(node.index in group.roster.draining for node in group.spec.nodes)
     if (later := group.protection.later_stage) and later.step is not None and not is_draining:
         return max(r.phase_at or launched for r in ranks) + group.spec.timeouts.start_s  # its first update shows what was lost
-    if group.counted_step is not None and not is_draining:
+    if group.progress.counted_step is not None and not is_draining:
         return None if all(r.counted for r in ranks) else launched + group.spec.timeouts.start_s  # the script may have no steps left
     return launched if group.recovery is not None else launched + QUIET_S
 
@@ -58,11 +59,11 @@ def report_nonfinite(group: Group, ranks: tuple[RankReport, ...], now: float) ->
     """Record an event for each metric that became NaN or infinite, once per generation."""
     for rank in ranks:
         for name, step in rank.nonfinite:
-            if name not in group.nonfinite:
+            if name not in group.generation.nonfinite:
                 text = f"metric {name} on rank {rank.rank} became NaN or infinite at step {step}"
                 if not rank.restored_at and not group.spec.restart.stop_on_nan:
                     text += ". Without snapshots, KeepStep cannot check the weights. Set restart.stop_on_nan to end such a job"
-                group = replace(group, nonfinite=(*group.nonfinite, name)).say(now, Reason.NON_FINITE, text, rank.rank)
+                group = group.with_generation(nonfinite=(*group.generation.nonfinite, name)).say(now, Reason.NON_FINITE, text, rank.rank)
     return group
 
 
@@ -96,7 +97,7 @@ def _unreported_silence(group: Group, seen: Observation, alive: dict[int, RankRe
     if limit := group.spec.timeouts.silence_s:
         age = _age(group, seen, alive, now, lambda status: status.quiet)
         quiet = Silence(age, now - age, limit, "timeouts.silence_s", steps=False)
-    if (group.counted_step is None and not group.reports_steps) or (quiet and quiet.over):
+    if (group.progress.counted_step is None and not group.progress.reports_steps) or (quiet and quiet.over):
         return quiet
     age = _age(group, seen, alive, now, lambda status: status.silent)
     return Silence(age, now - age, math.inf, "timeouts.silence_s")
@@ -108,7 +109,7 @@ def _age(group: Group, seen: Observation, alive: dict[int, RankReport], now: flo
     ages = {
         rank: age + min(max(0.0, now - (agent.heard_at or now)), oldest_s)
         for agent in seen.agents
-        if (status := agent.status) is not None and status.generation == group.generation
+        if (status := agent.status) is not None and status.generation == group.generation.number
         for rank, age in of(status).items()
         if rank in alive
     }
@@ -135,7 +136,7 @@ def _limit(group: Group, rank: RankReport) -> tuple[float, str]:
     if rank.step is None or rank.phase in (RankPhase.START, RankPhase.RESTORE):  # the first step compiles and warms up
         return start
     hang_s = group.spec.timeouts.hang_s
-    between_steps = (max(HANG_S, HANG_FACTOR * group.longest_pause) if hang_s == "auto" else hang_s, "timeouts.hang_s")
+    between_steps = (max(HANG_S, HANG_FACTOR * group.progress.longest_pause) if hang_s == "auto" else hang_s, "timeouts.hang_s")
     return max(start, between_steps) if rank.phase in ANNOUNCED else between_steps
 
 

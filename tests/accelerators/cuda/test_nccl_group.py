@@ -50,7 +50,7 @@ def test_the_coordinator_ends_a_collective_that_never_finishes(
 
     async def first_incident() -> str:
         async with coordinated(spec, monkeypatch, (PROGRAMS / "hang_in_training.py").read_text()) as group:
-            return (await group.until(lambda: group.coordinator.group.incidents, within=100))[0].evidence
+            return (await group.until(lambda: group.coordinator.group.history.incidents, within=100))[0].evidence
 
     assert "of nccl group 0 does not finish" in asyncio.run(first_incident())
     assert f"timeout= {NEVER}" in next(tmp_path.rglob("g0/rank-0.log")).read_text()

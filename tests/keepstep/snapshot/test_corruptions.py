@@ -200,7 +200,7 @@ class Driver:
     def __init__(self, site: Site, nodes: list[Node]) -> None:
         self.site, self.nodes = site, nodes
         self.spec: GroupSpec = spec(NODES, processes_per_node=PER_NODE, storage_url=str(site.storage))
-        self.group: Group = replace(group(Stage.LOCATING, given=self.spec), generation=3)
+        self.group: Group = group(Stage.LOCATING, given=self.spec).with_generation(number=3)
         self.staged: dict[int, dict[str, CheckpointProblem | None]] = {n: {} for n in range(NODES)}
         self.seen: dict[str, Any] = {}
 
@@ -214,16 +214,16 @@ class Driver:
             if self.group.fetching and await fetch(self.nodes, self.group):
                 self.group = replace(self.group.go(Stage.LOCATING, NOW), unfetched=(*self.group.unfetched, self.group.restore.step))
                 continue
-            if self.group.outcome is not None or any(isinstance(a, Launch) for a in decision.actions):
+            if self.group.result.outcome is not None or any(isinstance(a, Launch) for a in decision.actions):
                 return decision
             for action in decision.actions:
                 await self._do(action)
-        raise AssertionError(f"no decision: {self.group.stage} {[e.message for e in self.group.events]}")
+        raise AssertionError(f"no decision: {self.group.stage} {[e.message for e in self.group.log.events]}")
 
     async def _do(self, action: Any) -> None:
         match action:
             case ReadCatalog():
-                found, past = read_catalog(self.spec, self.group.generation)
+                found, past = read_catalog(self.spec, self.group.generation.number)
                 self.seen |= {"catalog": found, "past_generation": past}
             case StageCheckpoint(url):
                 for n, shm in enumerate(self.site.shm):
@@ -277,9 +277,9 @@ def test_the_newest_state_that_is_left_is_taken(site: Site, seed: int) -> None:
         driver = Driver(site, nodes)
         decision = asyncio.run(driver.run())
     if left == len(STATES):
-        assert (decision.group.outcome, decision.reason) == (Outcome.FAILED, "NoValidCheckpoint")
+        assert (decision.group.result.outcome, decision.reason) == (Outcome.FAILED, "NoValidCheckpoint")
         for step in (10, 20, 30):
-            assert f"step {step}: " in decision.group.message
+            assert f"step {step}: " in decision.group.result.message
         return
     (launch,) = [a for a in decision.actions if isinstance(a, Launch)]
     step, where = STATES[left]

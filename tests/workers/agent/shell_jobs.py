@@ -20,7 +20,7 @@ def run_job(home: Path, script: str, **changes: Any) -> tuple[list[str], list[Fa
     async def case(patch: pytest.MonkeyPatch) -> list[FailureClass]:
         async with coordinated(led_spec(home, **changes), patch, script) as group:
             await group.until(lambda: group.coordinator.group.stage is Stage.ENDED, within=400)
-            return [incident.kind for incident in group.coordinator.group.incidents]
+            return [incident.kind for incident in group.coordinator.group.history.incidents]
 
     with pytest.MonkeyPatch.context() as patch:
         classes = asyncio.run(case(patch))

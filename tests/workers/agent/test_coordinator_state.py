@@ -6,18 +6,20 @@ from dataclasses import replace
 from pathlib import Path
 
 from keepstep.protocol.report import Source
-from tests.workers.make import NOW, ended, group, rank, ranks_seen
+from tests.workers.make import NOW, change_group, ended, group, rank, ranks_seen
 from workers.agent.coordinator_state import Kept, StateKeeper
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, RestoreOrder, Unfit
 from workers.contract.messages import CheckpointRecord
-from workers.policy.group import EndRequest, SavedGroup, Stage
+from workers.policy.group import Stage
+from workers.policy.group_state import EndRequest
 from workers.policy.restart import decide_group
+from workers.policy.saved_group import SavedGroup
 
 
 def test_everything_comes_back_as_it_was(tmp_path: Path) -> None:
     failed = decide_group(group(Stage.TRAINING, training=True), ranks_seen(rank(0), ended(1, -9, NOW - 0.1)), NOW).group
     record = CheckpointRecord("job-x", 1, 3, 40, "/c/40", 9, 2, 2, NOW, 0.1)
-    full = replace(
+    full = change_group(
         failed,
         checkpoints=(record,),
         excluded=(CheckpointFound("/c/30", 30, CheckpointProblem(Unfit.DAMAGED, "flipped")),),

@@ -69,17 +69,17 @@ def test_a_damaged_step_costs_more_launches_but_no_budget(tmp_path: Path, monkey
 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path), monkeypatch, SCRIPT) as group:
-            await group.until(lambda: group.coordinator.group.best_step == 3 and steps(group.actors[0].agent) == [2, 3])
+            await group.until(lambda: group.coordinator.group.progress.best_step == 3 and steps(group.actors[0].agent) == [2, 3])
             agent = group.actors[0].agent
             ((path, header),) = [(path, header) for *_, path, header in headers(agent.context.shm, [0]) if header.step == 3]
             flip(path, header.own_sections()[0].stop - 100)
             os.kill(agent.ranks.pids()[0], signal.SIGKILL)
-            await group.until(lambda: [i.recovered_at for i in group.coordinator.group.incidents if i.recovered_at])
+            await group.until(lambda: [i.recovered_at for i in group.coordinator.group.history.incidents if i.recovered_at])
             state = group.coordinator.group
-            (incident,) = state.incidents
+            (incident,) = state.history.incidents
             assert (incident.restored_from, incident.resumed_step, incident.lost_steps) == (Source.MEMORY, 2, 1)
-            assert (state.generation, len(state.failures)) == (3, 1)  # the first restart wanted both steps, to verify itself
-            (why,) = [event.message for event in state.events if event.reason == "StateUnusable"]
+            assert (state.generation.number, len(state.history.failures)) == (3, 1)  # the first restart wanted both steps, to verify itself
+            (why,) = [event.message for event in state.log.events if event.reason == "StateUnusable"]
             assert why.startswith("step 3 cannot be restored")
             assert "the own part of rank 0 is damaged" in why
 

@@ -21,8 +21,9 @@ from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import FailureClass, Outcome
 from workers.contract.secrets import Secrets
 from workers.policy.ending import STOP_LIMIT_S
-from workers.policy.group import SavedGroup, Stage
+from workers.policy.group import Stage
 from workers.policy.restart import FILES_S, decide_group
+from workers.policy.saved_group import SavedGroup
 
 SLEEPS = "import time\ntime.sleep(600)\n"
 
@@ -89,9 +90,9 @@ def test_an_agent_that_answers_and_never_ends_its_ranks_is_given_up(stage: Stage
     assert short(decide_group(before, seen, before.since + STOP_LIMIT_S))[0] is stage
     after = decide_group(before, seen, before.since + STOP_LIMIT_S + 1).group
     if stage is Stage.CLOSING:
-        assert (after.stage, after.outcome) == (Stage.ENDED, Outcome.FAILED)
+        assert (after.stage, after.result.outcome) == (Stage.ENDED, Outcome.FAILED)
     else:
-        assert (after.stage, after.outcome, after.reason) == (Stage.CLOSING, Outcome.LOST, "ProcessesStuck")
+        assert (after.stage, after.result.outcome, after.result.reason) == (Stage.CLOSING, Outcome.LOST, "ProcessesStuck")
 
 
 def test_files_that_storage_cannot_check_are_not_the_scripts_fault() -> None:
@@ -101,7 +102,7 @@ def test_files_that_storage_cannot_check_are_not_the_scripts_fault() -> None:
     before = group(Stage.TRAINING, given=given, training=True, started_at=NOW - 15)
     assert short(decide_group(before, seen, NOW + FILES_S))[2] == "LookingForFiles"
     decision = decide_group(before, seen, NOW + FILES_S + 1)
-    (incident,) = decision.group.incidents
+    (incident,) = decision.group.history.incidents
     assert (incident.kind, incident.cause) == (FailureClass.INFRASTRUCTURE, "files_unseen")
     assert "whether success.files exist: out.pt" in incident.message
 

@@ -129,7 +129,7 @@ def test_what_another_job_has_written_is_not_taken(tmp_path: Path, monkeypatch: 
 @pytest.mark.parametrize("outcome", list(Outcome))
 def test_the_next_attempt_learns_of_a_final_outcome(tmp_path: Path, outcome: Outcome) -> None:
     first, second = (spec(storage_url=str(tmp_path), attempt=number) for number in (1, 2))
-    over = replace(group(Stage.ENDED, given=first), outcome=outcome, reason=Reason.INCOMPLETE, message="so it was", ended_at=NOW)
+    over = group(Stage.ENDED, given=first).with_result(outcome=outcome, reason=Reason.INCOMPLETE, message="so it was", ended_at=NOW)
     asyncio.run(Listing(first, lambda: over).leave_outcome())
     listing = Listing(second, lambda: ASKED)
     asyncio.run(listing.read(ASKED.since))
@@ -144,7 +144,7 @@ def test_an_attempt_that_was_replaced_does_not_say_how_the_run_ended(tmp_path: P
     first, second = (spec(storage_url=str(tmp_path), attempt=number) for number in (1, 2))
     listing = Listing(second, lambda: ASKED)
     asyncio.run(listing.read(ASKED.since))
-    over = replace(group(Stage.ENDED, given=first), outcome=Outcome.FAILED, reason=Reason.INCOMPLETE, ended_at=NOW)
+    over = group(Stage.ENDED, given=first).with_result(outcome=Outcome.FAILED, reason=Reason.INCOMPLETE, ended_at=NOW)
     asyncio.run(Listing(first, lambda: over).leave_outcome())
     asyncio.run(listing.read(ASKED.since))
     assert (listing.run_ended, listing.found) == (None, ())

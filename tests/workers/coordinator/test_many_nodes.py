@@ -25,9 +25,11 @@ from workers.coordinator import shell
 from workers.coordinator.shell import FIND_S, KEEPERS, Shell, patience
 from workers.policy.actions import StopRanks, Unstage
 from workers.policy.checkpoint_schedule import step_ahead
-from workers.policy.group import AgentSeen, Found, Observation, SavedGroup, Stage
+from workers.policy.group import Stage
 from workers.policy.lost_nodes import losses
+from workers.policy.observation import AgentSeen, Observation
 from workers.policy.restart import decide_group
+from workers.policy.saved_group import Found, SavedGroup
 
 
 @pytest.fixture
@@ -41,9 +43,9 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
     async def work(job: Any) -> None:
         await job.train(2.1)  # the server has got the ranks by then
-        step, version = job.coordinator.group.best_step, job.coordinator.shell.version
+        step, version = job.coordinator.group.progress.best_step, job.coordinator.shell.version
         job.count()
-        await job.until(lambda: job.calls["poll"] >= 512 and job.coordinator.group.best_step > step + 1)
+        await job.until(lambda: job.calls["poll"] >= 512 and job.coordinator.group.progress.best_step > step + 1)
         assert job.calls.keys() == {"poll"}
         assert job.calls["poll"] <= 256 * (job.cost().seconds + 2)
         assert job.coordinator.shell.version - version < job.calls["poll"] / 10, "decisions"
@@ -63,7 +65,7 @@ def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
 def test_a_successor_needs_one_keeper(bench: ModuleType, forgetful: int, outcome: Outcome | None) -> None:
     async def work(job: Any) -> None:
         await job.restart()
-        await job.until(lambda: job.coordinator.group.training)
+        await job.until(lambda: job.coordinator.group.generation.training)
         await job.train(0.5)
         before = job.coordinator.group
         job.kill()
@@ -72,9 +74,9 @@ def test_a_successor_needs_one_keeper(bench: ModuleType, forgetful: int, outcome
         job.lead()
         await job.until(lambda: job.coordinator.group.ranks)
         after = job.coordinator.group
-        assert (after.outcome, after.generation) == (outcome, 1)
+        assert (after.result.outcome, after.generation.number) == (outcome, 1)
         if outcome is None:
-            assert (after.stage, after.incidents, len(after.ranks)) == (Stage.TRAINING, before.incidents, 20 * 8)
+            assert (after.stage, after.history.incidents, len(after.ranks)) == (Stage.TRAINING, before.history.incidents, 20 * 8)
 
     bench.with_job(20, work)
 
@@ -86,7 +88,7 @@ def test_an_outdated_state_is_not_continued() -> None:
     assert patience(found, [1], ending=False) == FIND_S
     successor = Shell(spec(), 1, NOW)
     successor.take_over(found, NOW)
-    assert successor.group.outcome is Outcome.LOST
+    assert successor.group.result.outcome is Outcome.LOST
 
 
 def training(nodes: int) -> tuple[Shell, Observation]:

@@ -72,7 +72,9 @@ async def ends(group: Group) -> GroupReport:
 
 
 async def reaches(group: Group, step: int) -> None:
-    await group.until(lambda: group.coordinator.group.training and {r.step for r in group.coordinator.group.ranks} == {step}, within=100)
+    await group.until(
+        lambda: group.coordinator.group.generation.training and {r.step for r in group.coordinator.group.ranks} == {step}, within=100
+    )
 
 
 @pytest.mark.parametrize("outage", [pytest.param("x" * 300, id="errors"), pytest.param("bare", id="not mounted")])

@@ -44,11 +44,11 @@ WRITES = "import os; os.makedirs('out/model', exist_ok=True); open('out/model/w'
 )
 def test_success_waits_for_the_outputs_of_this_generation(result: OutputsResult | None, reason: str, outcome: Outcome | None) -> None:
     decision = decide_group(TRAINS, replace(EXITED, outputs=result), NOW)
-    assert (decision.reason, decision.group.outcome) == (reason, outcome)
+    assert (decision.reason, decision.group.result.outcome) == (reason, outcome)
 
 
 def test_a_job_that_is_stopped_while_it_stores_does_not_succeed() -> None:
-    assert decide_group(TRAINS, replace(EXITED, end=replace(END, save=False)), NOW).group.outcome is Outcome.STOPPED
+    assert decide_group(TRAINS, replace(EXITED, end=replace(END, save=False)), NOW).group.result.outcome is Outcome.STOPPED
 
 
 @pytest.fixture
@@ -136,7 +136,7 @@ def test_a_kill_while_outputs_are_stored_only_delays_success(
                 running.kill()
                 running.lead()
             (tmp_path / "outputs").unlink()
-            assert await running.until(lambda: running.coordinator.group.outcome) is Outcome.SUCCEEDED
+            assert await running.until(lambda: running.coordinator.group.result.outcome) is Outcome.SUCCEEDED
             assert [file.path for file in read_manifest(LocalFolder(tmp_path / "outputs"), "model")] == ["w"]
 
     asyncio.run(run())
@@ -152,8 +152,8 @@ def test_a_file_of_the_code_is_no_result(tmp_path: Path, monkeypatch: pytest.Mon
     async def run() -> None:
         running = Group(led_spec(tmp_path / "job", bundle_url=str(bundle), outputs=OUTPUTS), monkeypatch)
         try:
-            assert await running.until(lambda: running.coordinator.group.outcome) is Outcome.FAILED
-            assert said in running.coordinator.group.message
+            assert await running.until(lambda: running.coordinator.group.result.outcome) is Outcome.FAILED
+            assert said in running.coordinator.group.result.message
         finally:
             running.kill()
             await running.lose_agents()
@@ -167,7 +167,7 @@ def test_outputs_that_cannot_be_stored_end_the_attempt(tmp_path: Path, monkeypat
 
     async def run() -> None:
         async with coordinated(led_spec(tmp_path, outputs=OUTPUTS, max_infrastructure=0), monkeypatch, WRITES) as running:
-            assert await running.until(lambda: running.coordinator.group.outcome) is Outcome.LOST
-            assert "its outputs were not stored" in running.coordinator.group.message
+            assert await running.until(lambda: running.coordinator.group.result.outcome) is Outcome.LOST
+            assert "its outputs were not stored" in running.coordinator.group.result.message
 
     asyncio.run(run())

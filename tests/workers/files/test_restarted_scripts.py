@@ -68,14 +68,14 @@ class Jobs:
         asyncio.run(self._run())
         if spec.storage_url.startswith("s3:"):
             shutil.rmtree(home_of(spec.storage_url, spec.job_id), ignore_errors=True)
-        self.events = "\n".join(f"{event.reason}: {event.message}" for event in self.group.events)
-        return self.group.outcome
+        self.events = "\n".join(f"{event.reason}: {event.message}" for event in self.group.log.events)
+        return self.group.result.outcome
 
     async def _run(self) -> None:
         running = Group(self.spec, self.patch)
         try:
             await running.until(lambda: running.coordinator.group.stage is Stage.ENDED, within=100)
-            if running.coordinator.group.outcome is not Outcome.LOST:
+            if running.coordinator.group.result.outcome is not Outcome.LOST:
                 await running.until(lambda: open_folder(self.spec.storage_url).size("outcome.json"))
             self.group = running.coordinator.group
         finally:
@@ -119,7 +119,7 @@ def test_a_script_that_fails_on_the_newest_gets_the_one_before(jobs: Jobs) -> No
 
 def test_wrong_arguments_cost_no_checkpoint(jobs: Jobs) -> None:
     assert jobs.run(GROWING, ResumePolicy("step-*", ("form={newest}",))) is Outcome.FAILED
-    assert (jobs.group.reason, jobs.group.generation) == ("UserError", 3)
+    assert (jobs.group.result.reason, jobs.group.generation.number) == ("UserError", 3)
     assert sorted(path.name for path in jobs.folder.glob("job/work/step-*")) == ["step-1", "step-2"]
     assert "check restart.resume.args" in jobs.events
 

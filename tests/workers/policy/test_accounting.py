@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import RankPhase, StepTimes
-from tests.workers.make import spec
+from tests.workers.make import change_group, spec
 from workers.contract.messages import FailureClass, FollowUp, Incident, RankReport, RankState
 from workers.policy.accounting import keep_books, timesheet
 from workers.policy.group import Stage, new_group
@@ -18,14 +18,14 @@ class Story:
     """A group of two ranks."""
 
     def __init__(self, reports_steps: bool = True, **changes: Any) -> None:
-        self.group = replace(new_group(spec(**changes), 0.0), reports_steps=reports_steps)
+        self.group = new_group(spec(**changes), 0.0).with_progress(reports_steps=reports_steps)
 
     def at(self, now: float, **changes: Any) -> None:
-        self.group = keep_books(replace(self.group, **changes), now)
+        self.group = keep_books(change_group(self.group, **changes), now)
 
     def launch(self, now: float, restored: int | None = 0) -> None:
         """Restoring takes 1 s, and the first step 2 s."""
-        generation = self.group.generation + 1
+        generation = self.group.generation.number + 1
         ranks = tuple(RankReport(n, n, "node", 0, generation, 1, RankState.RUNNING, started_at=now) for n in range(2))
         self.at(now, generation=generation, stage=Stage.TRAINING, ranks=ranks)
         if restored is not None:
@@ -38,8 +38,8 @@ class Story:
         self.ranks(now, step=step, step_at=now, **changes)
 
     def fail(self, now: float) -> None:
-        incident = Incident("job", 1, self.group.generation, now, "signal", FailureClass.UNKNOWN, "", FollowUp.RESTART)
-        self.at(now, stage=Stage.STOPPING, incidents=(*self.group.incidents, incident))
+        incident = Incident("job", 1, self.group.generation.number, now, "signal", FailureClass.UNKNOWN, "", FollowUp.RESTART)
+        self.at(now, stage=Stage.STOPPING, incidents=(*self.group.history.incidents, incident))
 
     def end(self, now: float) -> dict[str, float]:
         self.at(now, stage=Stage.ENDED)

@@ -15,7 +15,9 @@ from workers.contract.messages import Outcome, Vacate
 from workers.policy.checkpoint_actions import CheckpointState, Failed, SaveCheckpoint
 from workers.policy.checkpoint_retention import to_prune
 from workers.policy.final_checkpoint import FINAL_SAVE_S, save_last
-from workers.policy.group import EndRequest, Group, Observation, Stage
+from workers.policy.group import Group, Stage
+from workers.policy.group_state import EndRequest
+from workers.policy.observation import Observation
 from workers.policy.restart import decide_group
 
 SKETCH = SketchHeader(39, 40, GENERATION, 2, 1.0, None)
@@ -32,12 +34,12 @@ WRITING = replace(STOPPED, tasks=frozenset({SAVE_BASE}))
     ("before", "seen", "expected"),
     [
         pytest.param(SUSPENDING, STOPPED, (SAVE_BASE,), id="suspend"),
-        pytest.param(replace(SUSPENDING, checkpoints=()), STOPPED, (SaveCheckpoint(GENERATION, 40, last=True),), id="the newest first"),
+        pytest.param(SUSPENDING.with_stored(checkpoints=()), STOPPED, (SaveCheckpoint(GENERATION, 40, last=True),), id="the newest first"),
         pytest.param(SAVED.with_roster(vacate=Vacate("", whole=True)), STOPPED, (SAVE_BASE,), id="preemption"),
         pytest.param(SAVED.with_roster(vacate=Vacate("", whole=True, urgent=True)), STOPPED, None, id="urgent preemption"),
         pytest.param(replace(SAVED, end=EndRequest(NOW, 30, save=True)), STOPPED, None, id="cancel"),
         pytest.param(replace(SUSPENDING, stage=Stage.FINISHING), STOPPED, None, id="finished"),
-        pytest.param(replace(SUSPENDING, outcome=Outcome.FAILED), STOPPED, None, id="failed"),
+        pytest.param(SUSPENDING.with_result(outcome=Outcome.FAILED), STOPPED, None, id="failed"),
         pytest.param(SUSPENDING, look(NODES[0], replace(NODES[1], holdings=(held(1, 40),))), None, id="a rank lacks the step"),
         pytest.param(SUSPENDING, look(NODES[0], LEFT), None, id="a node is lost"),
         pytest.param(SUSPENDING, WRITING, (), id="it waits for the write"),
@@ -52,8 +54,8 @@ def test_when_a_base_is_written(before: Group, seen: Observation, expected: Any)
 def test_a_failed_base_does_not_count_as_a_failed_save() -> None:
     before = SAVED.with_roster(vacate=Vacate("", whole=True))
     after = decide_group(before, replace(STOPPED, results=(Failed(SAVE_BASE, "the disk is full"),)), NOW).group
-    assert (after.reason, after.unsaved, after.checkpointing.failures) == ("Preempted", None, 0)
-    assert "will not be verified" in after.events[-1].message
+    assert (after.result.reason, after.result.unsaved, after.checkpointing.failures) == ("Preempted", None, 0)
+    assert "will not be verified" in after.log.events[-1].message
 
 
 NEWEST = CheckpointFound("newest", 40, world_size=2, base=CheckpointFound("base", 39))
@@ -84,5 +86,5 @@ def test_no_step_is_repeated_with_another_number_of_ranks() -> None:
 def test_retention_keeps_the_first_and_the_newest_kept_step(kept_step: int | None, earlier: tuple[int, ...], kept: list[str]) -> None:
     urls = ["70", "60", "50", "40", "30", "20 again", "20", "10"]
     found = [CheckpointFound(url, int(url[:2])) for url in urls]
-    removed = to_prune(replace(SAVED, kept_step=kept_step), "70", found, earlier, older=0)
+    removed = to_prune(SAVED.with_stored(kept_step=kept_step), "70", found, earlier, older=0)
     assert [url for url in urls if url not in removed] == ["70", "60", "50", *kept]

@@ -67,7 +67,7 @@ def training(failures: tuple[Failure, ...] = (), reports_steps: bool = True, **c
 def test_budgets(kind: FailureClass, before: tuple[Failure, ...], limits: dict[str, int], reason: str | None) -> None:
     after, stop = charge(training(before, **limits), NOW, verdict(kind))
     assert (stop and stop[0]) == reason
-    assert after.failures[-1] == Failure(NOW, kind, Cause.SIGNAL, "now", 40)
+    assert after.history.failures[-1] == Failure(NOW, kind, Cause.SIGNAL, "now", 40)
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_back_off_needs_a_repeat_that_gained_nothing(reports_steps: bool, ago: f
     """A script that reports no steps is taken to have gained some when it ran for a while."""
     step = 40 if reports_steps else None
     after, _ = charge(training(past(INFRASTRUCTURE, 1, "now", step, ago), reports_steps=reports_steps), NOW, verdict(INFRASTRUCTURE))
-    assert after.not_before == NOW + waits
+    assert after.history.not_before == NOW + waits
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_a_script_without_steps_is_not_held_back_for_what_others_did(
 ) -> None:
     before = past(kind, 2, "now", 40 if reports_steps else None, ago=5)
     after, _ = charge(training(before, reports_steps=reports_steps, **LARGE), NOW, replace(verdict(kind), **facts))
-    assert after.not_before == NOW + waits
+    assert after.history.not_before == NOW + waits
 
 
 @pytest.mark.parametrize(
@@ -185,19 +185,19 @@ def test_a_script_without_steps_is_only_held_to_its_budget(kind: FailureClass, b
 
 def test_the_step_of_a_script_without_steps_is_not_known() -> None:
     after, _ = charge(training(reports_steps=False, **LARGE), NOW, verdict(INFRASTRUCTURE))
-    assert after.failures[-1].step is None
+    assert after.history.failures[-1].step is None
 
 
 def test_failures_outside_of_the_window_are_forgotten() -> None:
     before = past(INFRASTRUCTURE, 2, ago=90_000) + past(INFRASTRUCTURE, 1)
     after, _ = charge(training(before), NOW, verdict(INFRASTRUCTURE))
-    assert [f.at for f in after.failures] == [NOW - 60, NOW]
+    assert [f.at for f in after.history.failures] == [NOW - 60, NOW]
 
 
 def test_failures_of_earlier_attempts_count() -> None:
     fresh = new_group(spec(prior_failures=past(INFRASTRUCTURE, 20), prior_best_step=40), NOW)
     after, stop = charge(fresh, NOW, verdict(INFRASTRUCTURE))
-    assert len(after.failures) == 21
+    assert len(after.history.failures) == 21
     assert stop == ("BudgetSpent", "the budget of 20 restarts without a new step is spent", "LOST")
 
 
@@ -220,14 +220,14 @@ def test_long_signatures_take_little_room_and_stay_distinct(second_end: str, sto
     charged, _ = charge(training(**LARGE), NOW, verdict(USER, start + "a"))
     charged, stop_reason = charge(charged, NOW, verdict(USER, start + second_end))
     assert (stop_reason is not None) == stops
-    assert len(repr(charged.failures)) < 1000
+    assert len(repr(charged.history.failures)) < 1000
 
 
 def follow(before: Group, failure: Verdict, steps: list[int]) -> str:
     """Fail at each step. Return a letter for each failure: restart, Lost or Failed."""
     letters = ""
     for step in steps:
-        before, stop = charge(replace(before, best_step=step, counted_step=step), NOW, failure)
+        before, stop = charge(before.with_progress(best_step=step, counted_step=step), NOW, failure)
         letters += stop.outcome[0] if stop else "r"
     return letters
 
@@ -286,13 +286,13 @@ def test_only_a_job_that_resumes_gets_another_try(report: Any, start: StartKind,
 @pytest.mark.parametrize(("kind", "gain", "kept"), [(INFRASTRUCTURE, 1, KEPT_FAILURES), (INFRASTRUCTURE, 0, 401), (USER, 1, 401)])
 def test_a_large_budget_keeps_only_the_failures_that_it_may_count(kind: FailureClass, gain: int, kept: int) -> None:
     failures = tuple(replace(failure, step=1 + gain * number) for number, failure in enumerate(past(kind, 400)))
-    before = replace(training(failures, max_infrastructure=1000, max_user_errors=1000), best_step=failures[-1].step)
-    assert len(charge(before, NOW, verdict(kind))[0].failures) == kept
+    before = training(failures, max_infrastructure=1000, max_user_errors=1000).with_progress(best_step=failures[-1].step)
+    assert len(charge(before, NOW, verdict(kind))[0].history.failures) == kept
 
 
 def test_a_flood_of_failures_is_bounded_and_refills_no_other_budget() -> None:
     after, _ = charge(training(past(USER, 1) + past(INFRASTRUCTURE, 500)), NOW, verdict(INFRASTRUCTURE))
-    assert [f.kind for f in after.failures] == [USER] + [INFRASTRUCTURE] * (20 + KEPT_FAILURES)
+    assert [f.kind for f in after.history.failures] == [USER] + [INFRASTRUCTURE] * (20 + KEPT_FAILURES)
 
 
 def test_the_steps_after_a_rollback_earn_another_try() -> None:

@@ -14,6 +14,7 @@ from tests.workers.make import (
     NOW,
     STOP,
     TRAINS,
+    change_group,
     committed,
     ended,
     found,
@@ -46,7 +47,8 @@ from workers.policy.checkpoint_actions import (
 )
 from workers.policy.checkpoint_schedule import RETRY_MAX_S, RETRY_S, pause, step_to_ask
 from workers.policy.checkpointing import RECENT_RECORDS, take_results
-from workers.policy.group import Group, Observation, Stage
+from workers.policy.group import Group, Stage
+from workers.policy.observation import Observation
 from workers.policy.restart import decide_group
 
 AT_40 = committed(40)
@@ -64,7 +66,7 @@ def pins(*steps: int | None, **changes: Any) -> Observation:
 
 
 def trains(*records: CheckpointRecord, state: CheckpointState = KEPT, **changes: Any) -> Group:
-    return replace(TRAINS, checkpoints=records, checkpointing=state, **changes)
+    return change_group(TRAINS, checkpoints=records, checkpointing=state, **changes)
 
 
 @pytest.mark.parametrize(
@@ -118,7 +120,7 @@ def test_if_only_some_ranks_drop_a_pinned_snapshot_all_are_asked_for_a_later_ste
         decision = decide_group(now, seen, NOW)
         assert decision.actions == actions, step
         now = decision.group
-    assert [event.message.partition(":")[0] for event in now.events] == ["step 40 was not saved", "step 45 was not saved"]
+    assert [event.message.partition(":")[0] for event in now.log.events] == ["step 40 was not saved", "step 45 was not saved"]
 
 
 @pytest.mark.parametrize(("every_steps", "actions"), [(40, (RequestCheckpoint(42),)), (2, ())])
@@ -226,14 +228,14 @@ OLD = Prune((found(7).url,))
 def test_results(result: Result, actions: Any, expected: list[str]) -> None:
     decision = decide_group(trains(), pins(None, None, results=(result,)), NOW)
     assert tuple(a for a in decision.actions if a != READ) == actions
-    assert [f"{e.reason}: {e.message}" for e in decision.group.events] == expected
+    assert [f"{e.reason}: {e.message}" for e in decision.group.log.events] == expected
 
 
 def test_what_results_leave_in_the_group() -> None:
     results = (Saved(AT_40), Saved(AT_40), trial(problem="x", damaged=True), Pruned(("old",), ()))
     after = decide_group(trains(), pins(None, None, results=results), NOW).group
-    assert (after.checkpoints, after.pruned) == ((AT_40,), ("old",))
-    assert after.checks == (CheckpointCheck(AT_40.url, NOW, "x"),)
+    assert (after.stored.checkpoints, after.stored.pruned) == ((AT_40,), ("old",))
+    assert after.stored.checks == (CheckpointCheck(AT_40.url, NOW, "x"),)
     assert after.checkpoint_step is None
 
 
@@ -294,8 +296,8 @@ LAST = replace(SAVE, last=True)
 def test_the_last_state(facts: dict[str, Any], seen: dict[str, Any], actions: Any, expected: str) -> None:
     decision = decide_group(group(Stage.FINISHING, **facts), look(*LEFT_40, **seen), NOW)
     assert decision.actions == (STOP if actions is None else actions)
-    assert decision.group.outcome == (Outcome.SUCCEEDED if actions is None else None)
-    assert expected in decision.group.message
+    assert decision.group.result.outcome == (Outcome.SUCCEEDED if actions is None else None)
+    assert expected in decision.group.result.message
 
 
 def test_after_a_damaged_snapshot_the_step_before_is_saved_and_the_job_says_so() -> None:
@@ -303,11 +305,14 @@ def test_after_a_damaged_snapshot_the_step_before_is_saved_and_the_job_says_so()
     damaged, at_39 = Failed(LAST, "flipped", unusable=True), committed(39)
     first = decide_group(group(Stage.FINISHING), look(*left, results=(damaged,)), NOW)
     assert first.actions == (replace(LAST, step=39),)
-    assert first.group.events[-1].message == "step 40: flipped. KeepStep saves an older step instead, if all ranks have one"
+    assert first.group.log.events[-1].message == "step 40: flipped. KeepStep saves an older step instead, if all ranks have one"
     end = decide_group(first.group, look(*left, results=(Saved(at_39), BytesRead(ReadBack(at_39.url), None, 0.1))), NOW).group
-    assert (end.outcome, end.unsaved) == (Outcome.SUCCEEDED, "a snapshot of step 40 was damaged, so the newest checkpoint has step 39")
+    assert (end.result.outcome, end.result.unsaved) == (
+        Outcome.SUCCEEDED,
+        "a snapshot of step 40 was damaged, so the newest checkpoint has step 39",
+    )
     without_older = decide_group(group(Stage.FINISHING), look(*LEFT_40, results=(damaged,)), NOW).group
-    assert without_older.unsaved == "a snapshot of step 40 was damaged"
+    assert without_older.result.unsaved == "a snapshot of step 40 was damaged"
 
 
 def test_a_generation_that_has_failed_starts_no_checkpoint() -> None:
@@ -321,11 +326,11 @@ def test_a_long_job_forgets_only_checkpoints_that_are_removed() -> None:
     for step in range(3, 300):
         results = Saved(committed(step)), Pruned((committed(step - 1).url,), ())
         after, _ = take_results(after.checked(NOW, committed(step).url, None), pins(results=results), NOW)
-    assert [c.step for c in after.checkpoints] == [1, *range(300 - RECENT_RECORDS, 300)]
-    assert [check.url for check in after.checks] == [c.url for c in after.checkpoints]
+    assert [c.step for c in after.stored.checkpoints] == [1, *range(300 - RECENT_RECORDS, 300)]
+    assert [check.url for check in after.stored.checks] == [c.url for c in after.stored.checkpoints]
 
 
 @pytest.mark.parametrize(("failures", "events"), [(0, 1), (1, 0)])
 def test_a_missed_pin_does_not_hide_a_failed_write(failures: int, events: int) -> None:
     after = decide_group(trains(state=replace(KEPT, failures=failures)), pins(30, 40), NOW).group
-    assert (len(after.events), after.checkpointing.missed) == (events, True)
+    assert (len(after.log.events), after.checkpointing.missed) == (events, True)

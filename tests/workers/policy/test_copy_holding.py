@@ -8,25 +8,27 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import Source
-from tests.workers.make import GENERATION, NOW, committed, group, held, look, rank, recovery, said, spec, status
+from tests.workers.make import GENERATION, NOW, change_group, committed, group, held, look, rank, recovery, said, spec, status
 from workers.contract.agent_messages import AgentEnd, CopyStatus, FetchStatus, RestoreOrder
 from workers.contract.messages import Grant, NodePlace, SafeSteps, Vacate
 from workers.policy.actions import Release, SendCopies
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_actions import Failed, SaveCheckpoint
 from workers.policy.copy_holding import correct_safe_steps
-from workers.policy.group import AgentSeen, Decision, Group, Shutdown, Spare, Stage
+from workers.policy.group import Decision, Group, Stage
 from workers.policy.lineup import node_report
 from workers.policy.lost_nodes import losses
+from workers.policy.observation import AgentSeen, Shutdown
 from workers.policy.replica_state import Difference, Remedy
 from workers.policy.replicas import is_uncompared
 from workers.policy.restart import decide_group
 from workers.policy.rollback import abandon
+from workers.policy.roster import Spare
 
 PLACE, PORT = NodePlace(1, "n1"), status(1).inbox
 ALONE = group(Stage.TRAINING, given=spec(1), training=True, started_at=NOW - 30)
 COPIED = ALONE.with_roster(next_index=2).with_copy(bytes=2 << 20, granted=PLACE, holder=PLACE, indexes=frozenset({1}), has_step=True)
-STOPPED = replace(COPIED, stage=Stage.STOPPING, training=False, recovery=recovery())
+STOPPED = change_group(COPIED, stage=Stage.STOPPING, training=False, recovery=recovery())
 REPLACED = STOPPED.with_roster(leaving=(PLACE,), last_trained_size=1)
 VACATE = Vacate("another job needs its node", whole=True)
 SILENT = AgentSeen(0, status(0, rank(0), copy=CopyStatus(bytes=1 << 20)))
@@ -106,7 +108,7 @@ def test_a_restart_waits_only_for_a_newer_copy_that_answers(own_step: int, missi
 
 @pytest.mark.parametrize(("own_steps", "reason"), [((), "Regrouping"), ((9,), "Regrouping"), ((10,), "Launching")])
 def test_a_restart_waits_for_a_silent_holder_before_it_goes_back_to_storage(own_steps: tuple[int, ...], reason: str) -> None:
-    given = replace(STOPPED, best_step=40, checkpoints=(committed(10),))
+    given = change_group(STOPPED, best_step=40, checkpoints=(committed(10),))
     node = AgentSeen(0, status(0, holdings=tuple(held(0, step) for step in own_steps)))
     assert decide(given, node, replace(holder(), missing_since=NOW - 1)).reason == reason
 
@@ -137,8 +139,8 @@ def test_an_unfetched_copy_outlives_a_few_failed_writes(storage_away: bool, trie
     given = given.with_roster(vacate=VACATE, refusal="its last checkpoint could not be written")
     failed = Failed(SaveCheckpoint(GENERATION, 39, last=True), "cannot write", storage_away=storage_away)
     after = decide(given, AgentSeen(0, status(0)), results=(failed,)).group
-    assert (after.stage is Stage.STOPPING and after.outcome is None) is stays
-    assert any("try to get it again" in event.message and "cannot write" in event.message for event in after.events) is stays
+    assert (after.stage is Stage.STOPPING and after.result.outcome is None) is stays
+    assert any("try to get it again" in event.message and "cannot write" in event.message for event in after.log.events) is stays
 
 
 @pytest.mark.parametrize(("tries", "tries_again"), [(0, True), (5, False)])
@@ -147,7 +149,7 @@ def test_a_holder_writes_again_while_no_node_comes(tries: int, tries_again: bool
     failed = Failed(SaveCheckpoint(GENERATION, 39, last=True), "cannot write")
     waiting = decide(given.with_roster(leaving=(PLACE,)), LOST, results=(failed,)).group
     later = decide_group(waiting, look(LOST, others=(AgentSeen(1, status(1, copy=CopyStatus(39))),)), NOW + 100).group
-    assert (waiting.outcome, later.checkpointing.last_problem is None) == (None, tries_again)
+    assert (waiting.result.outcome, later.checkpointing.last_problem is None) == (None, tries_again)
 
 
 def test_a_second_replacement_still_depends_on_the_holder() -> None:
@@ -172,7 +174,7 @@ def test_a_copy_that_cannot_be_saved_waits_for_the_node_that_is_coming() -> None
     given = replace(STOPPED, stage=Stage.SAVING, checkpointing=replace(STOPPED.checkpointing, last_problem="its agent died"))
     given = given.with_roster(leaving=(PLACE,), spares=(Spare(NodePlace(2, "n2"), NOW),))
     after = decide(given, LOST, holder(problem="full")).group
-    assert (after.stage, after.outcome, after.roster.needs_copy) == (Stage.REPLACING, None, True)
+    assert (after.stage, after.result.outcome, after.roster.needs_copy) == (Stage.REPLACING, None, True)
 
 
 @pytest.mark.parametrize(("calm_s", "shunned_s"), [(4000, 3600), (8000, 30)])
@@ -197,10 +199,10 @@ def test_a_withdrawn_last_copy_is_restored_or_saved(has_spare: bool, problem: st
 
 @pytest.mark.parametrize("leaving", [(), (PLACE,)], ids=["at once", "later"])
 def test_the_job_says_when_both_nodes_are_lost(leaving: tuple[NodePlace, ...]) -> None:
-    given = replace(STOPPED, checkpoints=(committed(30),)).with_roster(leaving=leaving)
+    given = STOPPED.with_stored(checkpoints=(committed(30),)).with_roster(leaving=leaving)
     decision = decide(given, LOST, replace(holder(), node_lost=True))
     assert (decision.reason, said(decision)) == ("NodeLost", ["StateUnusable"])
-    assert decision.group.events[0].message.endswith("so it goes back to the checkpoint of step 30")
+    assert decision.group.log.events[0].message.endswith("so it goes back to the checkpoint of step 30")
 
 
 @pytest.mark.parametrize(

@@ -45,9 +45,9 @@ def test_neither_a_drain_nor_a_script_without_further_steps_waits_forever() -> N
 @pytest.mark.parametrize(("loaded", "lost", "seconds"), [(30, 10, 20), (0, None, None), (None, None, None), (90, None, None)])
 def test_an_incident_has_only_known_figures(loaded: int | None, lost: int | None, seconds: float | None) -> None:
     decision = decide_group(RECOVERS, ranks_seen(*counted(loaded_step=loaded)), NOW)
-    (incident,) = decision.group.incidents
+    (incident,) = decision.group.history.incidents
     assert (incident.lost_steps, incident.recovery_seconds, incident.recovered_at) == (lost, seconds, NOW - 1)
-    assert (decision.actions, decision.group.best_step, decision.group.stepping) == ((), None, False)
+    assert (decision.actions, decision.group.progress.best_step, decision.group.stepping) == ((), None, False)
     assert "own loading took 10 s of 20 s" in recovery_advice(incident)
     assert ("Repeating lost steps took 9 s of 20 s" if lost else "are unknown") in recovery_advice(incident)
 
@@ -55,7 +55,7 @@ def test_an_incident_has_only_known_figures(loaded: int | None, lost: int | None
 @pytest.mark.parametrize(("load_s", "is_named"), [(15, True), (1, False)])
 def test_a_slow_restore_is_not_called_loading(load_s: float, is_named: bool) -> None:
     ranks = [rank(n, loaded_at=NOW - 20 + load_s, restored_at=NOW - 2, new_step_at=NOW - 1) for n in range(2)]
-    (incident,) = decide_group(group(Stage.TRAINING, recovery=RECOVERS.recovery), ranks_seen(*ranks), NOW).group.incidents
+    (incident,) = decide_group(group(Stage.TRAINING, recovery=RECOVERS.recovery), ranks_seen(*ranks), NOW).group.history.incidents
     assert (incident.phases_ms["load"], incident.phases_ms["restore"]) == (load_s * 1000, (18 - load_s) * 1000)
     assert bool(recovery_advice(incident)) == is_named
     waited = replace(incident, phases_ms={"stop": 9000, "first_step": 1000})
@@ -70,13 +70,13 @@ def test_only_proof_ends_a_day_of_silence(waits_for: WaitsFor | None, stage: Sta
         stack = stacks(report.rank, "save (train.py:9)")
         stack = replace(stack, own=replace(stack.own, works=False, waits_for=waits_for))
         agents.append(status(report.rank, report, silent={report.rank: 86_400.0}, stacks=(stack,), stacks_of=NOW - 1))
-    assert decide_group(replace(COUNTS, training=True, stacks_asked_at=NOW - 1), look(*agents), NOW).group.stage is stage
+    assert decide_group(COUNTS.with_generation(training=True, stacks_asked_at=NOW - 1), look(*agents), NOW).group.stage is stage
 
 
 def test_updates_before_the_script_calls_start_are_forgotten() -> None:
     before = decide_group(COUNTS, ranks_seen(*counted()), NOW).group
     after = decide_group(before, ranks_seen(silent(0, reports_steps=True), counted()[1]), NOW).group
-    assert (before.books.best_step, after.books.best_step, after.best_step, after.counted_step) == (41, 0, None, None)
+    assert (before.books.best_step, after.books.best_step, after.progress.best_step, after.progress.counted_step) == (41, 0, None, None)
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_updates_before_the_script_calls_start_are_forgotten() -> None:
     ],
 )
 def test_the_step_that_a_recovery_must_pass(before: int | None, ranks: list[RankReport], after: int | None) -> None:
-    assert remember_counted(replace(COUNTS, counted_step=before), ranks).counted_step == after
+    assert remember_counted(COUNTS.with_progress(counted_step=before), ranks).progress.counted_step == after
 
 
 @pytest.mark.parametrize(("generation", "loaded", "shown"), [(0, None, 41), (1, None, None), (1, 30, 41)])

@@ -13,6 +13,7 @@ from tests.workers.make import (
     NOW,
     RAISED,
     TRAINS,
+    change_group,
     committed,
     ended,
     found,
@@ -52,7 +53,7 @@ def tried(cause: str, group: Group = TRAINS, count: int = 1) -> Group:
         pytest.param(TRAINS, NAN, "RollingBack", id="weights"),
         pytest.param(TRAINS, FRESH, "Training", id="the script may still restore them"),
         pytest.param(TRAINS, PASSED, "Training", id="it has"),
-        pytest.param(replace(TRAINS, checkpoints=(committed(20), replace(RUINED, finite=False))), PASSED, "Training", id="after a save"),
+        pytest.param(TRAINS.with_stored(checkpoints=(committed(20), replace(RUINED, finite=False))), PASSED, "Training", id="after a save"),
         pytest.param(TRAINS, replace(FRESH, step_seconds=7), "RollingBack", id="slow steps"),
         pytest.param(tried("non_finite"), replace(FRESH, step_seconds=7), "Training", id="time alone ends no job"),
         pytest.param(tried("non_finite", count=2), FRESH, "NonFinite", id="hangs have cut both waits short"),
@@ -65,16 +66,16 @@ def tried(cause: str, group: Group = TRAINS, count: int = 1) -> Group:
         pytest.param(tried("non_finite"), rank(1, nan_step=500, step=600), "RollingBack", id="much later"),
         pytest.param(TRAINS, rank(1, **METRICS), "Training", id="only metrics"),
         pytest.param(TRAINS, replace(RAISED, **METRICS), "RollingBack", id="the script fails on them"),
-        pytest.param(replace(TRAINS, checkpoints=(committed(20), RUINED)), rank(1), "RollingBack", id="only the checkpoint shows it"),
-        pytest.param(replace(TRAINS, checkpoints=(committed(20), RUINED)), rank(1, finite_step=40), "Training", id="a buffer"),
-        pytest.param(replace(TRAINS, checkpoints=(RUINED,)), rank(1), "Training", id="it was always there"),
-        pytest.param(replace(TRAINS, checkpoints=(replace(RUINED, finite=False),)), rank(1), "RollingBack", id="metrics agree"),
+        pytest.param(TRAINS.with_stored(checkpoints=(committed(20), RUINED)), rank(1), "RollingBack", id="only the checkpoint shows it"),
+        pytest.param(TRAINS.with_stored(checkpoints=(committed(20), RUINED)), rank(1, finite_step=40), "Training", id="a buffer"),
+        pytest.param(TRAINS.with_stored(checkpoints=(RUINED,)), rank(1), "Training", id="it was always there"),
+        pytest.param(TRAINS.with_stored(checkpoints=(replace(RUINED, finite=False),)), rank(1), "RollingBack", id="metrics agree"),
     ],
 )
 def test_nan(before: Group, report: RankReport, reason: str) -> None:
     decision = decide_group(before, ranks_seen(rank(0), report), NOW)
-    assert (decision.reason, "Diverged" in said(decision), decision.group.failures) == (reason, reason == "RollingBack", ())
-    assert ("`keepstep retry job-x --step 20`" in decision.group.message) == (reason == "NonFinite")
+    assert (decision.reason, "Diverged" in said(decision), decision.group.history.failures) == (reason, reason == "RollingBack", ())
+    assert ("`keepstep retry job-x --step 20`" in decision.group.result.message) == (reason == "NonFinite")
 
 
 @pytest.mark.parametrize(("step", "reason"), [(37, "Training"), (38, "RollingBack")])
@@ -99,7 +100,7 @@ def test_a_job_without_snapshots_says_what_it_cannot_do(stops: bool, reason: str
     seen = ranks_seen(*(rank(n, restored_at=None, **METRICS) for n in (0, 1)))
     decision = decide_group(replace(TRAINS, spec=spec(stop_on_nan=stops)), seen, NOW)
     assert decision.reason == reason
-    assert "snapshots" in decision.group.events[-1].message
+    assert "snapshots" in decision.group.log.events[-1].message
 
 
 @pytest.mark.parametrize(("before", "reason"), [(TRAINS, "Training"), (ASKS, "RollingBack"), (tried("loss_rise", ASKS), "Training")])
@@ -118,14 +119,14 @@ def test_a_rise_from_before_the_restart_counts_unless_it_had_its_alarm(alarms: t
 
 @pytest.mark.parametrize(("finite_step", "words"), [(37, "since step 38"), (30, "steps 31 to 38"), (None, "steps 1 to 38")])
 def test_the_message_names_all_steps_since_the_last_sound_sample(finite_step: int | None, words: str) -> None:
-    assert words in decide_group(tried("non_finite"), ranks_seen(rank(0), replace(NAN, finite_step=finite_step)), NOW).group.message
+    assert words in decide_group(tried("non_finite"), ranks_seen(rank(0), replace(NAN, finite_step=finite_step)), NOW).group.result.message
 
 
 @pytest.mark.parametrize(
     ("changes", "warns"), [({"restored_at": None}, True), ({"finite_step": 40}, False), ({"nonfinite_since": None}, False)]
 )
 def test_a_job_that_ends_on_nan_metrics_warns_unless_its_weights_are_sound(changes: dict[str, Any], warns: bool) -> None:
-    before = replace(TRAINS.go(Stage.FINISHING, NOW), checkpoints=(), ranks=(ended(0, **METRICS | changes),))
+    before = change_group(TRAINS.go(Stage.FINISHING, NOW), checkpoints=(), ranks=(ended(0, **METRICS | changes),))
     decision = decide_group(before, idle(), NOW)
     assert (decision.reason, "Diverged" in said(decision)) == ("Completed", warns)
 
@@ -158,7 +159,7 @@ def test_nan_without_a_rollback_gets_one_event(report: RankReport) -> None:
     ],
 )
 def test_nan_in_a_checkpoint_without_reports_of_ranks(stage: Stage, earlier: Any, abandons: bool) -> None:
-    after = handle_divergence(replace(TRAINS.go(stage, NOW), ranks=(), checkpoints=(*earlier, RUINED)), idle(), NOW)
+    after = handle_divergence(change_group(TRAINS.go(stage, NOW), ranks=(), checkpoints=(*earlier, RUINED)), idle(), NOW)
     assert (isinstance(after, Group) and after.checkpoint_step == 20) == abandons
 
 

@@ -12,7 +12,8 @@ from tests.workers.make import END, GENERATION, KILLED, NEXT, NOW, STOP, found, 
 from workers.contract.agent_messages import Copy, FetchStatus, RestoreOrder
 from workers.contract.messages import NodePlace, Outcome
 from workers.policy.actions import AllowRestore, FetchState, Launch
-from workers.policy.group import AgentSeen, Group, Observation, Stage
+from workers.policy.group import Group, Stage
+from workers.policy.observation import AgentSeen, Observation
 from workers.policy.restart import decide_group
 
 WORKS, DONE, FAILED = FetchStatus(), FetchStatus(done=True), FetchStatus(problem="no replica")
@@ -72,33 +73,38 @@ def test_leaving_nodes_stay_until_all_nodes_are_done() -> None:
 @pytest.mark.parametrize(("from_peers", "source", "events"), [(False, Source.MEMORY, []), (True, Source.PEER, ["Restoring"])])
 def test_the_incident_says_whether_other_nodes_had_to_help(from_peers: bool, source: Source, events: list[str]) -> None:
     decision = decide_group(fetching(Source.MEMORY), waiting(DONE, replace(DONE, from_peers=from_peers)), NOW)
-    assert (decision.group.incidents[0].restored_from, said(decision)) == (source, events)
+    assert (decision.group.history.incidents[0].restored_from, said(decision)) == (source, events)
 
 
 def test_a_step_that_fails_costs_no_budget_and_is_not_chosen_again() -> None:
     failed = decide_group(fetching(), waiting(WORKS, FAILED), NOW).group
-    assert failed.events[-1].message.endswith("node n1: no replica")
+    assert failed.log.events[-1].message.endswith("node n1: no replica")
     decision = decide_group(failed, stopped(30, 40), NOW)
     assert decision.actions == (Launch(NEXT, RestoreOrder(Source.MEMORY, 30, pending=True), 41),)
-    (incident,) = decision.group.incidents
-    assert (incident.restored_from, incident.resumed_step, incident.lost_steps, decision.group.failures) == (Source.MEMORY, 30, 10, ())
+    (incident,) = decision.group.history.incidents
+    assert (incident.restored_from, incident.resumed_step, incident.lost_steps, decision.group.history.failures) == (
+        Source.MEMORY,
+        30,
+        10,
+        (),
+    )
 
 
 def test_a_move_whose_step_fails_says_what_it_lost() -> None:
     failed = decide_group(fetching(recovery=None, incidents=()), waiting(WORKS, FAILED), NOW).group
-    assert decide_group(failed, stopped(30, 40), NOW).group.events[-1].message.endswith("after step 30, from memory; 10 steps lost")
+    assert decide_group(failed, stopped(30, 40), NOW).group.log.events[-1].message.endswith("after step 30, from memory; 10 steps lost")
 
 
 def test_nothing_left_fails_with_the_list_of_storage() -> None:
     failed = decide_group(fetching(), waiting(WORKS, FAILED), NOW).group
     after = decide_group(failed, stopped(40, catalog=(found(30, "torn"),)), NOW).group
-    assert (after.outcome, after.reason) == (Outcome.FAILED, "NoValidCheckpoint")
+    assert (after.result.outcome, after.result.reason) == (Outcome.FAILED, "NoValidCheckpoint")
 
 
 def test_an_end_says_so_if_only_the_ranks_before_a_resize_left_a_state() -> None:
     seen = look(*(status(n, fenced=GENERATION, copies=(Copy(n, 40, True, 3), Copy(2, 40, True, 3))) for n in range(2)))
     after = decide_group(group(Stage.SAVING, end=replace(END, save=True)), seen, NOW).group
-    assert "the parts of step 40" in str(after.unsaved)
+    assert "the parts of step 40" in str(after.result.unsaved)
 
 
 @pytest.mark.parametrize("lost", [AgentSeen(1, status(1), NOW - 1, died=True), status(1, KILLED, fetch=WORKS)])

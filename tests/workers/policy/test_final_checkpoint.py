@@ -14,7 +14,8 @@ from workers.policy.actions import Regroup
 from workers.policy.checkpoint_actions import SaveCheckpoint
 from workers.policy.checkpoint_schedule import save_progress
 from workers.policy.final_checkpoint import FINAL_SAVE_S, GONE, save_last
-from workers.policy.group import AgentSeen, Group, Observation, Stage
+from workers.policy.group import Group, Stage
+from workers.policy.observation import AgentSeen, Observation
 from workers.policy.restart import decide_group
 
 BARE = status(0, holdings=(held(0, 39), held(0, 40)))
@@ -37,8 +38,8 @@ def summary(actions: Any) -> Any:
         pytest.param(SAVING, look(MIRRORS, LEFT), STANDS_IN, id="from parity"),
         pytest.param(SAVING, look(replace(BARE, copies=(Copy(1, 39, False, 2),)), LEFT), STANDS_IN, id="from a neighbor's copy"),
         pytest.param(SAVING, look(BARE, LEFT), GONE, id="nothing protects it"),
-        pytest.param(replace(SAVING, checkpoints=(committed(40),)), look(BARE, LEFT), None, id="it was saved before the loss"),
-        pytest.param(replace(SAVING, checkpoints=(committed(39),)), look(MIRRORS, LEFT), None, id="done"),
+        pytest.param(SAVING.with_stored(checkpoints=(committed(40),)), look(BARE, LEFT), None, id="it was saved before the loss"),
+        pytest.param(SAVING.with_stored(checkpoints=(committed(39),)), look(MIRRORS, LEFT), None, id="done"),
         pytest.param(SAVING, look(MIRRORS, DIED), STOP, id="an agent may return with a newer step"),
         pytest.param(WAITED, look(MIRRORS, DIED), STANDS_IN, id="it does not return"),
         pytest.param(WAITED, look(MIRRORS, STUCK), STANDS_IN, id="its ranks cannot be killed"),
@@ -59,8 +60,8 @@ def test_each_absent_node_has_another_stand_in() -> None:
 
 def test_a_job_that_succeeds_says_that_its_checkpoint_lacks_the_last_step() -> None:
     after = decide_group(group(Stage.FINISHING, checkpoints=(committed(39),)), look(MIRRORS, LEFT), NOW).group
-    assert (after.outcome, after.unsaved) == (Outcome.SUCCEEDED, f"{GONE}, so the newest checkpoint has step 39")
-    assert after.unsaved in after.message
+    assert (after.result.outcome, after.result.unsaved) == (Outcome.SUCCEEDED, f"{GONE}, so the newest checkpoint has step 39")
+    assert after.result.unsaved in after.result.message
 
 
 def test_a_node_that_leaves_cannot_stand_in_for_the_only_one_that_trains() -> None:
@@ -87,7 +88,7 @@ def test_only_a_request_to_end_limits_a_write_that_is_running(asked_s: float | N
 def test_a_group_that_gives_up_on_a_node_saves_without_waiting_again(stage: Stage, other: Any, reason: str) -> None:
     seen, before = look(MIRRORS, other), group(stage, NOW - 901, started_at=NOW - 1000, recovery=recovery())
     lost = decide_group(before, seen, NOW).group
-    assert (lost.stage, lost.outcome, lost.reason, lost.generation) == (Stage.SAVING, Outcome.LOST, reason, GENERATION)
+    assert (lost.stage, lost.result.outcome, lost.result.reason, lost.generation.number) == (Stage.SAVING, Outcome.LOST, reason, GENERATION)
     assert summary(decide_group(lost, seen, NOW).actions) == STANDS_IN
 
 

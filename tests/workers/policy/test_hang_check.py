@@ -6,18 +6,19 @@ from dataclasses import replace
 
 import pytest
 
-from tests.workers.make import GENERATION, NOW, STOP, TRAINS, look, rank, ranks_seen, spec, status
+from tests.workers.make import GENERATION, NOW, STOP, TRAINS, change_group, look, rank, ranks_seen, spec, status
 from tests.workers.policy.sample_stacks import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
 from workers.contract.agent_messages import RankStacks, WaitsFor
 from workers.policy.actions import TakeStacks
-from workers.policy.group import REPEAT_S, Group, Observation, Stage
+from workers.policy.group import REPEAT_S, Group, Stage
 from workers.policy.hang_check import AGAIN_S, LOST_S, STACKS_S
+from workers.policy.observation import Observation
 from workers.policy.restart import decide_group
 
 STUCK = (still(0, REDUCE), still(1, ON_A_LOCK))
 WORKS = (still(0, REDUCE), still(1, SLEEPS, WaitsFor.SOMETHING))
 OTHERS = (still(0, REDUCE), still(1, BARRIER))
-ASKED = replace(TRAINS, stacks_asked_at=NOW - 3)
+ASKED = TRAINS.with_generation(stacks_asked_at=NOW - 3)
 
 
 def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12.0) -> Observation:
@@ -33,7 +34,7 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
         pytest.param(TRAINS, hung(STUCK, None, None), (TakeStacks(NOW),), "Examining", STACKS_S, id="asked at once"),
         pytest.param(ASKED, hung(STUCK, NOW - 3, None), (TakeStacks(NOW - 3),), "Examining", STACKS_S - 3, id="one has not answered"),
         pytest.param(
-            replace(TRAINS, stacks_asked_at=NOW - 20),
+            TRAINS.with_generation(stacks_asked_at=NOW - 20),
             hung(STUCK, NOW - 20, None, age=30),
             (TakeStacks(NOW - 20),),
             "Examining",
@@ -45,7 +46,7 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
         pytest.param(ASKED, hung(OTHERS, NOW - 3, NOW - 3), STOP, "Failure", 1, id="a deadlock of two collectives"),
         pytest.param(ASKED, hung(WORKS, NOW - 3, NOW - 3), (), "Training", AGAIN_S - 3, id="one may still work"),
         pytest.param(
-            replace(TRAINS, stacks_asked_at=NOW - AGAIN_S),
+            TRAINS.with_generation(stacks_asked_at=NOW - AGAIN_S),
             hung(WORKS, NOW - AGAIN_S, NOW - AGAIN_S),
             (TakeStacks(NOW),),
             "Examining",
@@ -54,7 +55,7 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
         ),
         pytest.param(ASKED, hung(WORKS, NOW - 3, NOW - 3, age=60), (), "Training", 27, id="a longer pause is looked at less often"),
         pytest.param(
-            replace(TRAINS, stacks_asked_at=NOW - 99),
+            TRAINS.with_generation(stacks_asked_at=NOW - 99),
             hung(WORKS, NOW - 99, NOW - 99),
             (TakeStacks(NOW),),
             "Examining",
@@ -62,7 +63,7 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
             id="of before",
         ),
         pytest.param(
-            replace(TRAINS, stacks_asked_at=NOW - LOST_S),
+            TRAINS.with_generation(stacks_asked_at=NOW - LOST_S),
             hung(STUCK, NOW - LOST_S, None, age=99),
             (TakeStacks(NOW),),
             "Examining",
@@ -71,7 +72,7 @@ def hung(stacks: tuple[RankStacks, ...], *answers: float | None, age: float = 12
         ),
         pytest.param(ASKED, hung(WORKS, NOW - 3, NOW - 3, age=601), STOP, "Failure", 1, id="over its limit, whatever it does"),
         pytest.param(
-            replace(TRAINS, stacks_asked_at=NOW - STACKS_S),
+            TRAINS.with_generation(stacks_asked_at=NOW - STACKS_S),
             hung(WORKS, None, None, age=601),
             STOP,
             "Failure",
@@ -87,38 +88,43 @@ def test_from_silence_to_a_verdict(before: Group, seen: Observation, actions: ob
 
 
 def test_the_stacks_decide_who_is_blamed_and_stay_in_the_incident() -> None:
-    (incident,) = decide_group(ASKED, hung(STUCK, NOW - 3, NOW - 3), NOW).group.incidents
+    (incident,) = decide_group(ASKED, hung(STUCK, NOW - 3, NOW - 3), NOW).group.history.incidents
     assert (incident.cause, incident.blamed_rank, incident.blamed_node, incident.at) == ("hang", 1, "n1", pytest.approx(NOW - 12))
     assert incident.stacks == {0: "\n".join(REDUCE), 1: "\n".join(ON_A_LOCK)}
     assert incident.excerpt == "\n".join(ON_A_LOCK)
-    late = replace(TRAINS, stacks_asked_at=NOW - STACKS_S)
-    (incident,) = decide_group(late, hung(STUCK, None, None, age=601), NOW).group.incidents
+    late = TRAINS.with_generation(stacks_asked_at=NOW - STACKS_S)
+    (incident,) = decide_group(late, hung(STUCK, None, None, age=601), NOW).group.history.incidents
     assert (incident.blamed_rank, incident.stacks) == (1, {})
 
 
 def test_the_user_hears_once_of_each_place_that_takes_long() -> None:
     first = decide_group(ASKED, hung(WORKS, NOW - 3, NOW - 3), NOW).group
-    (event,) = first.events
+    (event,) = first.log.events
     assert (event.reason, event.rank) == ("LongPause", 1)
     assert event.message.startswith("rank 1 has been in stuck() (train.py:7) for 12 s; other ranks wait for it")
-    assert decide_group(first, hung(WORKS, NOW - 3, NOW - 3), NOW).group.events == first.events
+    assert decide_group(first, hung(WORKS, NOW - 3, NOW - 3), NOW).group.log.events == first.log.events
 
 
 def test_a_group_that_makes_progress_is_not_ended_and_gets_a_new_stack_request_next_time() -> None:
     after = decide_group(ASKED, ranks_seen(rank(0), rank(1)), NOW)
-    assert (after.group.stage, after.actions, after.reason, after.group.stacks_asked_at) == (Stage.TRAINING, (), "Training", None)
+    assert (after.group.stage, after.actions, after.reason, after.group.generation.stacks_asked_at) == (
+        Stage.TRAINING,
+        (),
+        "Training",
+        None,
+    )
 
 
 def test_the_longest_pause_that_went_well_is_remembered_over_generations() -> None:
     known = decide_group(TRAINS, ranks_seen(rank(0, longest_pause=250.0), rank(1)), NOW).group
     again = [rank(n, generation=GENERATION + 1, step_at=NOW - 700, started_at=NOW - 999, longest_pause=None) for n in (0, 1)]
     seen = look(*(status(r.node_index, r, generation=GENERATION + 1) for r in again))
-    assert decide_group(replace(known, generation=GENERATION + 1), seen, NOW).group.longest_pause == 250.0
-    assert decide_group(replace(known, generation=GENERATION + 1, stacks_asked_at=NOW - STACKS_S), seen, NOW).reason == "Examining"
+    assert decide_group(known.with_generation(number=GENERATION + 1), seen, NOW).group.progress.longest_pause == 250.0
+    assert decide_group(known.with_generation(number=GENERATION + 1, stacks_asked_at=NOW - STACKS_S), seen, NOW).reason == "Examining"
 
 
 def test_an_explicit_limit_holds_without_proof() -> None:
-    before = replace(ASKED, spec=spec(hang_s=3.0), stacks_asked_at=NOW - 1)
+    before = change_group(ASKED, spec=spec(hang_s=3.0), stacks_asked_at=NOW - 1)
     assert decide_group(before, hung(WORKS, NOW - 1, NOW - 1, age=4), NOW).reason == "Failure"
 
 
@@ -140,5 +146,5 @@ def test_the_automatic_limit_counts_from_the_last_sign_of_progress(
     ranks = [rank(n, step=step, step_at=NOW - 5000, started_at=NOW - 9999) for n in range(2)]
     seen = look(*(status(n, ranks[n], idle={n: idle[n]}, stacks_of=NOW - 3, stacks=(stacks[n],)) for n in range(2)))
     decision = decide_group(replace(ASKED, spec=spec(hang_s=hang_s)), seen, NOW)
-    assert [incident.evidence[: len(said or "")] for incident in decision.group.incidents] == ([said] if said else [])
+    assert [incident.evidence[: len(said or "")] for incident in decision.group.history.incidents] == ([said] if said else [])
     assert NOW < (decision.look_again_at or 0) <= NOW + max(REPEAT_S, 600.05 - idle[1])

@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.protocol.report import Source
-from tests.workers.make import NOW, ended, group, look, rank, ranks_seen, status
+from tests.workers.make import NOW, change_group, ended, group, look, rank, ranks_seen, status
 from workers.contract.agent_messages import RestoreOrder
 from workers.policy.actions import Launch, StopRanks
 from workers.policy.failing import LAUNCH_S
-from workers.policy.group import AgentSeen, Stage
+from workers.policy.group import Stage
+from workers.policy.observation import AgentSeen
 from workers.policy.restart import decide_group
 
 KILLED = ended(1, -9, NOW - 0.1)
@@ -32,27 +33,27 @@ def test_a_failure_before_any_step_counts_from_the_state_that_was_taken_over() -
 
 def test_an_incident_that_failed_again_closes_with_the_one_that_follows() -> None:
     first = decide_group(group(Stage.TRAINING, training=True), ranks_seen(rank(0), KILLED), NOW).group
-    again = replace(first, stage=Stage.TRAINING, generation=4, restore=RestoreOrder(Source.MEMORY, 40))
+    again = change_group(first, stage=Stage.TRAINING, generation=4, restore=RestoreOrder(Source.MEMORY, 40))
     dead = replace(KILLED, generation=4, step=None, new_step_at=None)
     second = decide_group(again, ranks_seen(rank(0, generation=4, step=None, new_step_at=None), dead), NOW + 1).group
-    assert [i.recovered_at for i in second.incidents] == [None, None]
-    trains = replace(second, stage=Stage.TRAINING, generation=5)
+    assert [i.recovered_at for i in second.history.incidents] == [None, None]
+    trains = change_group(second, stage=Stage.TRAINING, generation=5)
     reports = [rank(r, generation=5, step=41, new_step_at=NOW + 2, started_at=NOW + 1.5, restored_at=NOW + 1.6) for r in (0, 1)]
     done = decide_group(trains, ranks_seen(*reports), NOW + 2).group
-    assert [(i.generation, i.recovered_at) for i in done.incidents] == [(3, NOW + 2), (4, NOW + 2)]
+    assert [(i.generation, i.recovered_at) for i in done.history.incidents] == [(3, NOW + 2), (4, NOW + 2)]
     assert done.recovery is None
 
 
 def test_a_lost_launcher_is_not_reported_as_a_killed_rank() -> None:
     dead = [ended(r, -9, NOW - 0.1, launcher_lost=True) for r in (0, 1)]
-    incident = decide_group(group(Stage.TRAINING, training=True), ranks_seen(*dead), NOW).group.incidents[-1]
+    incident = decide_group(group(Stage.TRAINING, training=True), ranks_seen(*dead), NOW).group.history.incidents[-1]
     assert (incident.cause, incident.blamed_rank, incident.action) == ("launcher_lost", None, "restart_in_place")
 
 
 def test_a_lost_attempt_says_what_follows() -> None:
     failed = decide_group(group(Stage.TRAINING, training=True), ranks_seen(rank(0), KILLED), NOW).group
     lost = decide_group(failed, look(status(0), AgentSeen(1, status(1), NOW, died=True, node_lost=True)), NOW + 1).group
-    (incident,) = lost.incidents
+    (incident,) = lost.history.incidents
     assert incident.action == "relaunch"
     assert "restart in place" not in incident.message
     assert "another attempt follows" in incident.message
@@ -61,19 +62,19 @@ def test_a_lost_attempt_says_what_follows() -> None:
 def test_a_node_that_is_lost_while_nothing_ran_has_an_incident_too() -> None:
     before = group(Stage.WARMING, generation=-1)
     after = decide_group(before, look(status(0), AgentSeen(1, None, NOW, died=True, node_lost=True)), NOW).group
-    (incident,) = after.incidents
+    (incident,) = after.history.incidents
     assert (incident.cause, incident.blamed_node, incident.action, incident.generation) == ("node_lost", "n1", "relaunch", 0)
-    assert [f.cause for f in after.failures] == ["node_lost"]
+    assert [f.cause for f in after.history.failures] == ["node_lost"]
 
 
 def test_a_launch_that_never_gives_all_ranks_fails_in_time() -> None:
     before = group(Stage.TRAINING, NOW - LAUNCH_S - 1, incarnations={0: "i0", 1: "i1"})
     decision = decide_group(before, look(status(0, rank(0)), status(1)), NOW)
-    assert decision.group.incidents[-1].cause == "launch_timeout"
+    assert decision.group.history.incidents[-1].cause == "launch_timeout"
     assert decision.actions == (StopRanks(3),)
     assert not any(isinstance(a, Launch) for a in decision.actions)
 
 
 def test_one_line_says_class_rank_node_evidence_and_what_follows() -> None:
     after = decide_group(group(Stage.TRAINING, training=True), ranks_seen(rank(0), KILLED), NOW).group
-    assert after.incidents[-1].message == "infrastructure: rank 1 was killed by SIGKILL, on node n1; all ranks restart in place"
+    assert after.history.incidents[-1].message == "infrastructure: rank 1 was killed by SIGKILL, on node n1; all ranks restart in place"

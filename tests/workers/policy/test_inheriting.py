@@ -12,8 +12,9 @@ from workers.contract.agent_messages import CheckpointFound, Lineage
 from workers.contract.messages import Outcome, RunEnded
 from workers.contract.protection import Rollback
 from workers.policy.actions import DropSnapshots
-from workers.policy.group import Observation, Stage
+from workers.policy.group import Stage
 from workers.policy.inheriting import drop_stale
+from workers.policy.observation import Observation
 from workers.policy.restart import decide_group
 
 HEIR = group(Stage.LOCATING, given=spec(attempt=3, first_generation=4, inherits=(1, 3)))

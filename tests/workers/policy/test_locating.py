@@ -12,8 +12,9 @@ from keepstep.snapshot.neighbor import InboxAddress
 from tests.workers.make import NOW, committed, found, group, held, idle, look, said, short, spec, status, with_memory
 from workers.contract.agent_messages import AgentStatus, Copy, Fetch, FetchStatus, Holder, RestoreOrder
 from workers.policy.actions import Launch, ReadCatalog, StageCheckpoint
-from workers.policy.group import AgentSeen, Observation, Stage
+from workers.policy.group import Stage
 from workers.policy.locating import SOURCES, plan_fetches, without_storage
+from workers.policy.observation import AgentSeen, Observation
 from workers.policy.restart import decide_group
 from workers.policy.restoring import STORAGE_S
 
@@ -185,7 +186,7 @@ def test_the_freshest_state_is_taken(seen: Observation, changes: dict[str, Any],
 )
 def test_an_event_names_the_ranks_whose_state_is_gone(steps: tuple[tuple[int, ...], ...], text: str | None) -> None:
     before = group(Stage.LOCATING, given=spec(5), incarnations={index: f"i{index}" for index in range(5)})
-    events = decide_group(before, with_memory(*steps, catalog=()), NOW).group.events
+    events = decide_group(before, with_memory(*steps, catalog=()), NOW).group.log.events
     assert [e.message.partition(". ")[0] for e in events if e.reason == "StateUnusable"] == ([text] if text else [])
 
 

@@ -9,6 +9,7 @@ from workers.contract.messages import FailureClass, GroupPhase, Outcome
 from workers.contract.timesheet import Bucket
 from workers.policy.accounting import timesheet
 from workers.policy.group import Group, new_group
+from workers.policy.group_phase import describe_phase
 from workers.policy.restart import decide_group
 
 BUSY = {"ready": False, "generation": -1, "preparing": "installing 3 packages"}
@@ -23,20 +24,25 @@ def after(*turns: tuple[float, dict[str, object], dict[str, object]]) -> Group:
 
 
 def test_the_message_names_a_node_and_its_work() -> None:
-    assert after((1, IDLE, BUSY)).shown == (GroupPhase.PREPARING, "node n1 is installing 3 packages")
-    assert after((1, BUSY, BUSY)).shown[1] == "node n0 is installing 3 packages, and 1 more node is not ready either"
-    assert after((1, BUSY, BUSY), (2, IDLE, IDLE)).shown[0] is GroupPhase.WARMING
+    assert describe_phase(after((1, IDLE, BUSY))) == (GroupPhase.PREPARING, "node n1 is installing 3 packages")
+    assert describe_phase(after((1, BUSY, BUSY)))[1] == "node n0 is installing 3 packages, and 1 more node is not ready either"
+    assert describe_phase(after((1, BUSY, BUSY), (2, IDLE, IDLE)))[0] is GroupPhase.WARMING
 
 
 def test_preparing_has_its_own_row_and_does_not_count_toward_start_s() -> None:
     group = after((2, BUSY, BUSY), (1000, IDLE, BUSY), (3002, IDLE, IDLE))
     sheet = timesheet(group, NOW + 3005)
-    assert (group.outcome, sheet.settled, sheet.pending) == (None, {Bucket.STARTUP: 2, Bucket.PREPARING: 3000}, Bucket.STARTUP)
-    assert after((2, BUSY, BUSY), (4300, BUSY, BUSY)).outcome is Outcome.LOST
+    assert (group.result.outcome, sheet.settled, sheet.pending) == (None, {Bucket.STARTUP: 2, Bucket.PREPARING: 3000}, Bucket.STARTUP)
+    assert after((2, BUSY, BUSY), (4300, BUSY, BUSY)).result.outcome is Outcome.LOST
 
 
 def test_an_outage_of_the_index_makes_no_node_suspect() -> None:
     failed = BUSY | {"problem": "no answer", "problem_kind": FailureClass.INFRASTRUCTURE}
     group = after((1, IDLE | {"ready": True}, failed))
-    (incident,) = group.incidents
-    assert (group.outcome, incident.cause, incident.blamed_node, gives_strike(incident)) == (Outcome.LOST, "cannot_prepare", "n1", False)
+    (incident,) = group.history.incidents
+    assert (group.result.outcome, incident.cause, incident.blamed_node, gives_strike(incident)) == (
+        Outcome.LOST,
+        "cannot_prepare",
+        "n1",
+        False,
+    )

@@ -10,7 +10,7 @@ import pytest
 
 from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES, FirstUpdate, ProtectionLevel, ProtectionReport
 from keepstep.reasons import Reason
-from tests.workers.make import GENERATION, NOW, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
+from tests.workers.make import GENERATION, NOW, change_group, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
 from workers.contract.group_spec import ResumePolicy
 from workers.contract.messages import RankReport
 from workers.contract.protection import CountedUpdates, ProtectionState, StartHistory, StartKind
@@ -39,7 +39,7 @@ def decide(before: Group, ranks: list[RankReport]) -> Group:
 
 
 def new_job(**fields: Any) -> Group:
-    return replace(new_group(spec(**fields), NOW - 30), stage=Stage.TRAINING, generation=GENERATION, incarnations={0: "i0", 1: "i1"})
+    return change_group(new_group(spec(**fields), NOW - 30), stage=Stage.TRAINING, generation=GENERATION, incarnations={0: "i0", 1: "i1"})
 
 
 def restarted(**fields: Any) -> Group:
@@ -49,7 +49,7 @@ def restarted(**fields: Any) -> Group:
 
 
 def warnings(after: Group) -> list[str]:
-    return [event.message for event in after.events if event.reason == "StartedOver"]
+    return [event.message for event in after.log.events if event.reason == "StartedOver"]
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_the_level_stays_during_a_slow_restart() -> None:
 )
 def test_too_little_protection_ends_the_job_without_retries(demanded: str, ranks: list[RankReport], is_refused: bool) -> None:
     after = decide(new_job(min_protection=demanded, max_user_errors=5), ranks)
-    assert (after.reason, after.failures) == (Reason.PROTECTION_TOO_LOW if is_refused else "", ())
+    assert (after.result.reason, after.history.failures) == (Reason.PROTECTION_TOO_LOW if is_refused else "", ())
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_only_proof_books_steps_as_lost(
     ranks = counted(loaded_step=loaded, first_update=update, step=9)
     after = decide(decide(replace(restarted(), recovery=recovery(NOW - 21, NOW - 21, NOW - 21)), ranks), ranks)
     assert [words in text for text in warnings(after)] == ([True] if words else [])
-    assert (after.incidents[0].lost_steps, after.protection.report) == (lost, report)
+    assert (after.history.incidents[0].lost_steps, after.protection.report) == (lost, report)
     assert (Bucket.REPEATED_STEPS in after.books.seconds) == (lost is not None)
 
 
@@ -132,9 +132,9 @@ def test_own_checkpoints_do_not_prove_a_resume(before: Group, ranks: list[RankRe
 
 @pytest.mark.parametrize("had_switched", [True, False])
 def test_a_resumed_optimizer_proves_nothing_about_the_next_one(had_switched: bool) -> None:
-    job = replace(new_job(), generation=GENERATION - 1)
+    job = new_job().with_generation(number=GENERATION - 1)
     job = decide(job, counted(generation=GENERATION - 1, first_update=None if had_switched else FIRST))
-    job = decide(replace(job, generation=GENERATION), counted(loaded_step=4, first_update=OTHER))
+    job = decide(job.with_generation(number=GENERATION), counted(loaded_step=4, first_update=OTHER))
     assert not warnings(job)
     assert len(warnings(decide(decide(job, counted()), counted()))) == had_switched
 
@@ -147,16 +147,16 @@ def test_a_resumed_optimizer_proves_nothing_about_the_next_one(had_switched: boo
 def test_a_later_stage_has_its_own_start(
     first_stage: dict[str, Any], loaded: int | None, update: FirstUpdate, words: str | None, lost: int | None, repeated_s: float
 ) -> None:
-    job = replace(new_job(prior_best_step=40), generation=GENERATION - 1)
+    job = new_job(prior_best_step=40).with_generation(number=GENERATION - 1)
     before = {"updates": CountedUpdates(7, None, NOW - 28, NOW - 22), "first_update": FIRST, "started_at": NOW - 29}
     job = decide(job, both(generation=GENERATION - 1, restored=40, protection=NEVER_RESTORES, **before))
     failure = recovery(NOW - 21, NOW - 21, NOW - 21)
     failure = replace(failure, incident=replace(failure.incident, generation=GENERATION - 1, lost_steps=0))
-    job = decide(replace(job, generation=GENERATION, training=False, recovery=failure), both(**first_stage))
+    job = decide(change_group(job, generation=GENERATION, training=False, recovery=failure), both(**first_stage))
     ranks = both(updates=CountedUpdates((loaded or 0) + 11, loaded, NOW - 11, NOW - 1), first_update=update, **first_stage)
     job = decide(decide(job, ranks), ranks)
     assert [words in text for text in warnings(job)] == ([True] if words else [])
-    assert (job.incidents[0].lost_steps, job.best_step) == (lost, 40)
+    assert (job.history.incidents[0].lost_steps, job.progress.best_step) == (lost, 40)
     seconds = job.books.seconds
     assert (seconds.get(Bucket.REPEATED_STEPS, 0), seconds[Bucket.UNMEASURED]) == pytest.approx((repeated_s, 16 - repeated_s))
     assert decide(job, [rank(n, step=41) for n in range(2)]).protection.later_stage is None
@@ -171,12 +171,12 @@ def test_a_later_stage_has_its_own_start(
     ],
 )
 def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankReport], stage: Stage) -> None:
-    job = replace(decide(new_job(), earlier), training=False, stacks_asked_at=NOW - 1)
+    job = decide(new_job(), earlier).with_generation(training=False, stacks_asked_at=NOW - 1)
 
     def load(seconds: float) -> tuple[Stage, bool]:
         loading = [status(n, silent(n), silent={n: seconds}, stacks=(stacks(n, "load (train.py:3)"),), stacks_of=NOW - 1) for n in range(2)]
         after = decide_group(job, look(*loading), NOW).group
-        return after.stage, bool(after.pauses)
+        return after.stage, bool(after.log.pauses)
 
     goes_on = stage is Stage.TRAINING
     assert load(9000.0) == (stage, goes_on)  # it may be stuck, so the user must hear of it
@@ -184,14 +184,16 @@ def test_a_restarted_script_without_our_calls_loads_in_peace(earlier: list[RankR
 
 
 def test_a_loop_before_the_restored_stage_is_part_of_the_recovery() -> None:
-    assert not decide(group(Stage.TRAINING, recovery=recovery(NOW - 21, NOW - 21, NOW - 21)), both(protection=LATER_LOOP)).training
+    assert not decide(
+        group(Stage.TRAINING, recovery=recovery(NOW - 21, NOW - 21, NOW - 21)), both(protection=LATER_LOOP)
+    ).generation.training
 
 
 def test_a_trainer_that_steps_down_after_each_start_keeps_its_count() -> None:
     joined = both(reports_steps=True)
     trains = decide(decide(new_job(), joined), counted(protection=FALLBACK, loaded_step=0))
-    assert (trains.counted_step, decide(trains, joined).counted_step) == (5, 5)
-    assert decide(trains, [rank(n, restored=0) for n in range(2)]).reports_steps
+    assert (trains.progress.counted_step, decide(trains, joined).progress.counted_step) == (5, 5)
+    assert decide(trains, [rank(n, restored=0) for n in range(2)]).progress.reports_steps
 
 
 @pytest.mark.parametrize(
@@ -207,7 +209,7 @@ def test_a_stage_with_snapshots_may_end_between_two_reports(earlier: dict[str, A
     later = {"restored": 0, "step": 3, "protection": LATER_LOOP}
     job = decide(decide(new_job(), both(**earlier)), both(**later))
     assert job.may_hold_state
-    (incident,) = decide(job, [silent(0, **later), silent(1, signal=9, ended_at=NOW, **later)]).incidents
+    (incident,) = decide(job, [silent(0, **later), silent(1, signal=9, ended_at=NOW, **later)]).history.incidents
     assert incident.last_step == 3
 
 

@@ -68,7 +68,7 @@ def test_a_mirror_needs_no_other_rank_and_stripes_of_other_groups_do_not_mix() -
     ("lost", "why"), [(six(new(0), new(2)), "Two nodes of one parity group"), (six(new(0), node(2, parity=())), "That state")]
 )
 def test_the_event_says_why_parity_did_not_help(lost: list[AgentStatus], why: str) -> None:
-    (event,) = report_gone(group(Stage.LOCATING, given=spec(6)), look(*lost), NOW, RestoreOrder(Source.STORAGE, 20)).events
+    (event,) = report_gone(group(Stage.LOCATING, given=spec(6)), look(*lost), NOW, RestoreOrder(Source.STORAGE, 20)).log.events
     assert f"so the job goes back to the checkpoint of step 20. {why}" in event.message
 
 
@@ -76,6 +76,6 @@ def test_the_event_does_not_name_a_survivor_that_had_not_copied_the_newest_step(
     """The safe step is that of the checkpoint."""
     nodes = six(new(0), new(2), node(1, steps=(39,)))
     seen = look(*(replace(one, holdings=tuple(replace(h, step=42) if h.step == 40 else h for h in one.holdings)) for one in nodes))
-    (event,) = report_gone(group(Stage.LOCATING, given=spec(6)), seen, NOW, RestoreOrder(Source.STORAGE, 39)).events
+    (event,) = report_gone(group(Stage.LOCATING, given=spec(6)), seen, NOW, RestoreOrder(Source.STORAGE, 39)).log.events
     assert event.message.startswith("no node has the state of ranks 0, 2 at step 42")
     assert "Two nodes of one parity group" in event.message

@@ -30,10 +30,13 @@ from tests.workers.make import (
 from workers.contract.agent_messages import Copy, Link
 from workers.contract.messages import Grant, NodePlace
 from workers.policy.actions import PauseRanks, Release
-from workers.policy.group import AgentSeen, EndRequest, Group, Move, Spare, Stage
+from workers.policy.group import Group, Stage
+from workers.policy.group_state import EndRequest, Move
 from workers.policy.lineup import SHORT_SHUN_S, SHUN_S, best_lineup, keep_roster, node_report
 from workers.policy.lost_nodes import losses
+from workers.policy.observation import AgentSeen
 from workers.policy.restart import decide_group
+from workers.policy.roster import Spare
 
 PLACES = [NodePlace(index, f"n{index}") for index in range(6)]
 INBOXES = [InboxAddress(f"10.0.0.{index}", 7000, "token") for index in range(2)]
@@ -124,25 +127,27 @@ def test_replacing(spares: tuple[int, ...], agents: tuple[Any, ...], waited_s: f
 def test_a_kill_that_was_the_first_sign_of_a_lost_node_becomes_one_incident() -> None:
     killed = decide_group(trained(Stage.TRAINING), look(status(0, rank(0)), status(1, ended(1, -9)), others=(SPARE,)), NOW).group
     after = decide_group(killed, look(status(0), GONE, others=(SPARE,)), NOW + 1).group
-    assert [(i.cause, i.blamed_node, i.blamed_rank, i.action) for i in after.incidents] == [("node_lost", "n1", None, "replace_node")]
-    assert len(after.failures) == 1
+    assert [(i.cause, i.blamed_node, i.blamed_rank, i.action) for i in after.history.incidents] == [
+        ("node_lost", "n1", None, "replace_node")
+    ]
+    assert len(after.history.failures) == 1
 
 
 def test_a_broken_link_between_responding_nodes_names_both_and_blames_none() -> None:
     seen = look(witness(3, severed=Link(INBOXES[1], 2.6)), witness(3, 1))
     failed = decide_group(trained(Stage.TRAINING, ()), seen, NOW).group
-    (incident,) = failed.incidents
+    (incident,) = failed.history.incidents
     assert (incident.cause, incident.blamed_node) == ("network", None)
     assert "node n0 at 10.0.0.0 cannot reach its neighbor at 10.0.0.1" in incident.message
     assert decide_group(failed, seen, NOW).reason == "WaitingForNetwork"
     apart = decide_group(failed, look(witness(10), witness(10, 1)), NOW).group
-    assert (apart.stage, apart.incidents) == (Stage.REPLACING, (incident,))
+    assert (apart.stage, apart.history.incidents) == (Stage.REPLACING, (incident,))
 
 
 def test_changed_data_on_a_replacement_ends_the_job_but_on_an_idle_spare_does_not() -> None:
     spare = AgentSeen(2, status(2, ready=False, problem="'a.txt' is gone", input_changed=True))
     end = decide_group(trained(Stage.REPLACING, recovery=recovery()), look(status(0), GONE, others=(spare,)), NOW).group
-    assert (end.reason, "'a.txt' is gone" in end.message) == ("UserError", True)
+    assert (end.result.reason, "'a.txt' is gone" in end.result.message) == ("UserError", True)
     idle = decide_group(trained(Stage.TRAINING), look(status(0, rank(0)), status(1, rank(1)), others=(spare,)), NOW)
     assert (idle.group.stage, said(idle)) == (Stage.TRAINING, ["NodesChanging"])
 
@@ -172,19 +177,19 @@ def test_a_drain_pauses_the_ranks_and_costs_no_budget() -> None:
     stopping = decide_group(asked.group, look(*paused, others=(SPARE,)), NOW)
     moved = decide_group(stopping.group, look(status(0), status(1), others=(SPARE,)), NOW)
     assert (moved.group.spec.lineup, moved.group.roster.leaving, moved.actions) == ((0, 2), (PLACES[1],), ())
-    assert moved.group.failures == moved.group.incidents == ()
+    assert moved.group.history.failures == moved.group.history.incidents == ()
 
 
 def test_a_crash_on_a_sick_node_names_the_fault_once_the_node_is_replaced() -> None:
     before = trained(Stage.REPLACING, roster=SICK, recovery=recovery(blamed_node="n1"))
-    (incident,) = decide_group(before, look(status(0), status(1), others=(SPARE,)), NOW).group.incidents
+    (incident,) = decide_group(before, look(status(0), status(1), others=(SPARE,)), NOW).group.history.incidents
     assert incident.hint == "node n1 has a fault: GPU 0 stopped working (XID 79)"
 
 
 def test_a_script_without_snapshots_gets_sigterm_and_its_exit_is_not_a_success() -> None:
     before = trained(Stage.TRAINING, roster=DRAIN, reports_steps=False)
     asked = decide_group(before, look(status(0, silent(0)), status(1, silent(1)), others=(SPARE,)), NOW)
-    assert (asked.actions, asked.group.move) == (TERMINATE, Move(NOW, None))
+    assert (asked.actions, asked.group.generation.move) == (TERMINATE, Move(NOW, None))
     exited = [status(index, ended(index, signaled_by_us=True), stopped=False) for index in (0, 1)]
     assert short(decide_group(asked.group, look(*exited, others=(SPARE,)), NOW + 1)) == (Stage.STOPPING, STOP, "StoppingRanks")
 
@@ -208,7 +213,7 @@ def test_an_error_right_after_a_resize_does_not_fail_the_job(last_trained_size: 
     shrunk = replace(spec(3, min_nodes=1), nodes=tuple(PLACES[:2]))
     before = trained(Stage.TRAINING, (), {"elastic": True, "last_trained_size": last_trained_size}, given=shrunk)
     after = decide_group(before, look(status(0, rank(0)), status(1, RAISED)), NOW).group
-    assert (after.stage, after.incidents[-1].cause) == (stage, cause)
+    assert (after.stage, after.history.incidents[-1].cause) == (stage, cause)
 
 
 @pytest.mark.parametrize(("save", "stage"), [(True, Stage.LOCATING), (False, Stage.ENDED)])
@@ -226,7 +231,10 @@ def test_a_cancel_does_not_wait_for_a_replacement(will_resume: bool) -> None:
 
 def test_a_suspension_that_cannot_wait_any_longer_says_what_it_lost() -> None:
     before = trained(Stage.LOCATING, (), {"last_trained_size": 2})
-    assert "changing its nodes" in decide_group(before, look(status(0), status(1), end=EndRequest(NOW - 301, 30, True)), NOW).group.unsaved
+    assert (
+        "changing its nodes"
+        in decide_group(before, look(status(0), status(1), end=EndRequest(NOW - 301, 30, True)), NOW).group.result.unsaved
+    )
 
 
 @pytest.mark.parametrize(("silent_s", "reason"), [(44, "Launching"), (46, "ReadingCatalog")])
@@ -254,7 +262,7 @@ def test_a_job_grows_only_if_it_can_take_a_snapshot(texts: list[str], events: li
 @pytest.mark.parametrize(("roster", "stage", "cause"), [(SICK, Stage.STOPPING, "hardware"), (DRAIN, Stage.SAVING, "exception")])
 def test_an_error_on_a_sick_node_does_not_fail_the_job(roster: dict[str, Any], stage: Stage, cause: str) -> None:
     after = decide_group(trained(Stage.TRAINING, (), roster), look(status(0, rank(0)), status(1, RAISED)), NOW).group
-    assert (after.stage, after.incidents[-1].cause) == (stage, cause)
+    assert (after.stage, after.history.incidents[-1].cause) == (stage, cause)
 
 
 @pytest.mark.parametrize(
@@ -270,7 +278,7 @@ def test_an_unwanted_node(spares: tuple[int, ...], changes: dict[str, Any], doub
     before = trained(Stage.TRAINING, spares, {"elastic": True}, doubts=doubts, given=spec(min_nodes=1, shrink_s=0))
     seen = look(*(status(n, rank(n, **changes)) for n in range(2)), others=(SPARE,) * len(spares), grant=Grant(unwanted=0))
     after = decide_group(before, seen, NOW).group
-    assert (after.move is not None, node_report(after).missing, node_report(after).wanted) == (moves, 0, wanted)
+    assert (after.generation.move is not None, node_report(after).missing, node_report(after).wanted) == (moves, 0, wanted)
     assert best_lineup(after, NOW) == (PLACES[2 if spares else 0], PLACES[1])  # a restart takes the spare in any case
 
 

@@ -14,8 +14,9 @@ from tests.workers.make import GENERATION, MEMORY_40, NOW, committed, ended, gro
 from tests.workers.make import found as stored
 from workers.contract.agent_messages import Lineage
 from workers.policy.checkpoint_actions import DifferenceNamed, NameDifference, SaveCheckpoint, Saved, SeparateReplicas, Unpin
-from workers.policy.group import Decision, Observation, Stage
+from workers.policy.group import Decision, Stage
 from workers.policy.locating import without_storage
+from workers.policy.observation import Observation
 from workers.policy.replica_state import Difference, Remedy, ReplicaState
 from workers.policy.replicas import judge_digests, name_arrays, note_uncompared
 from workers.policy.restart import decide_group
@@ -70,8 +71,8 @@ def decide_until_named(seen: Observation) -> Decision:
 
 def test_the_node_of_an_outlier_gets_a_strike_and_the_job_pays_nothing() -> None:
     decision = decide_until_named(pinned("aab"))
-    (incident,) = decision.group.incidents
-    assert (decision.reason, said(decision), decision.group.failures) == ("RollingBack", ["ReplicasDiffer", "Failure"], ())
+    (incident,) = decision.group.history.incidents
+    assert (decision.reason, said(decision), decision.group.history.failures) == ("RollingBack", ["ReplicasDiffer", "Failure"], ())
     assert (incident.blamed_node, gives_strike(incident)) == (rank(2).node_id, True)
 
 
@@ -115,7 +116,7 @@ def stopped(values: str, field: str, separate_from: int | None = None, **fields:
 def test_snapshots_are_compared_before_a_restart(attempt: int, values: str, field: str, separate_from: int | None, step: int) -> None:
     before = group(Stage.LOCATING, given=spec(3, attempt=attempt), incarnations={n: f"i{n}" for n in range(3)})
     seen = stopped(values, field, separate_from, lineage=Lineage((1, GENERATION)))
-    restore = decide_group(replace(before, generation=GENERATION + attempt - 1), seen, NOW).group.restore
+    restore = decide_group(before.with_generation(number=GENERATION + attempt - 1), seen, NOW).group.restore
     assert (restore and restore.step) == step
 
 
@@ -130,7 +131,7 @@ def test_samples_are_compared_before_a_final_checkpoint(values: str, saves: bool
 )
 def test_a_checkpoint_says_that_it_was_not_compared(values: str, field: str, says: bool) -> None:
     seen = replace(stopped(values, field), results=(Saved(committed(40)),))
-    assert ("not compared" in decide_group(group(Stage.FINISHING), seen, NOW).group.events[0].message) is says
+    assert ("not compared" in decide_group(group(Stage.FINISHING), seen, NOW).group.log.events[0].message) is says
 
 
 @pytest.mark.parametrize(

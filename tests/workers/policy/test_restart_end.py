@@ -47,7 +47,10 @@ from workers.policy.actions import Launch
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_actions import CheckpointState
 from workers.policy.final_checkpoint import FINAL_SAVE_S
-from workers.policy.group import AGENT_RETURN_S, AgentSeen, EndRequest, Group, Observation, Stage
+from workers.policy.group import Group, Stage
+from workers.policy.group_phase import describe_phase
+from workers.policy.group_state import EndRequest
+from workers.policy.observation import AGENT_RETURN_S, AgentSeen, Observation
 from workers.policy.restart import decide_group
 from workers.policy.rollback import abandon
 
@@ -80,8 +83,8 @@ def test_stopping(seen: Observation, since: float, stage: Stage, actions: Any, r
 
 def test_a_lost_node_turns_the_incident_into_a_relaunch() -> None:
     after = decide_group(group(Stage.STOPPING, LATE, recovery=recovery()), look(status(0), DIED), NOW).group
-    assert (after.outcome, after.incidents[-1].action) == (Outcome.LOST, "relaunch")
-    assert "agent on node n1" in after.message
+    assert (after.result.outcome, after.history.incidents[-1].action) == (Outcome.LOST, "relaunch")
+    assert "agent on node n1" in after.result.message
 
 
 def test_when_all_had_stopped_is_kept_for_the_incident() -> None:
@@ -104,7 +107,7 @@ def test_finishing(seen: Observation, since: float, stage: Stage, actions: Any, 
     decision = decide_group(group(Stage.FINISHING, since), seen, NOW)
     assert short(decision) == (stage, actions, reason)
     assert said(decision) == events
-    assert decision.group.outcome == (Outcome.SUCCEEDED if stage == Stage.CLOSING else None)
+    assert decision.group.result.outcome == (Outcome.SUCCEEDED if stage == Stage.CLOSING else None)
 
 
 @pytest.mark.parametrize(
@@ -165,8 +168,8 @@ def test_end_of_a_group_that_trains(seen: Observation, stage: Stage, actions: An
 def test_grace(seen: Observation, since: float, grace_s: float, stage: Stage, actions: Any, reason: str, look_again_at: float) -> None:
     decision = decide_group(group(Stage.ENDING, since, end=EndRequest(since, grace_s)), seen, NOW)
     assert (*short(decision), decision.look_again_at) == (stage, actions, reason, look_again_at)
-    assert decision.group.outcome == (Outcome.STOPPED if stage == Stage.CLOSING else None)
-    killed = ["sent SIGKILL" in e.message for e in decision.group.events if e.reason == "Ending" and "grace period" in e.message]
+    assert decision.group.result.outcome == (Outcome.STOPPED if stage == Stage.CLOSING else None)
+    killed = ["sent SIGKILL" in e.message for e in decision.group.log.events if e.reason == "Ending" and "grace period" in e.message]
     by_themselves = all(r.ended_at is not None for a in seen.agents if a.status for r in a.status.ranks)
     assert killed == ([] if stage == Stage.ENDING else [not by_themselves])
 
@@ -174,7 +177,7 @@ def test_grace(seen: Observation, since: float, grace_s: float, stage: Stage, ac
 @pytest.mark.parametrize(("code", "remark"), [(-9, "died of signal 9"), (3, "exited with code 3"), (-15, None), (0, None)])
 def test_the_end_of_the_grace_names_a_rank_that_crashed(code: int, remark: str | None) -> None:
     decision = decide_group(group(Stage.ENDING, NOW - 30, end=EndRequest(NOW - 30, 30)), ranks_seen(rank(0), ended(1, code)), NOW)
-    (message,) = (event.message for event in decision.group.events if "grace period" in event.message)
+    (message,) = (event.message for event in decision.group.log.events if "grace period" in event.message)
     assert message.endswith(f"rank 1, which had {remark}" if remark else "sent SIGKILL")
 
 
@@ -217,14 +220,14 @@ AT_40 = CheckpointRecord("job-x", 1, GENERATION, 40, "/c/40", 1, 1, 2, NOW, 0.1)
 def test_end_with_the_state_saved(before: Group, seen: Observation, stage: Stage, actions: Any, reason: str) -> None:
     decision = decide_group(replace(before, end=KEEP), seen, NOW)
     assert short(decision) == (stage, actions, reason)
-    assert decision.group.outcome == (Outcome.STOPPED if stage in (Stage.CLOSING, Stage.ENDED) else None)
+    assert decision.group.result.outcome == (Outcome.STOPPED if stage in (Stage.CLOSING, Stage.ENDED) else None)
 
 
 @pytest.mark.parametrize(("checkpoints", "problem"), [((AT_40,), None), ((), "full")])
 def test_a_failed_final_checkpoint_is_reported_with_its_cause(checkpoints: tuple[CheckpointRecord, ...], problem: str | None) -> None:
     state = CheckpointState(read_back=AT_40.url, last_problem=problem)
     decision = decide_group(group(Stage.SAVING, end=KEEP, checkpoints=checkpoints, checkpointing=state), look(*LEFT_40), NOW)
-    assert (decision.group.outcome, decision.group.unsaved) == (Outcome.STOPPED, problem)
+    assert (decision.group.result.outcome, decision.group.result.unsaved) == (Outcome.STOPPED, problem)
     assert said(decision) == (["CheckpointFailed"] if problem else [])
 
 
@@ -242,7 +245,7 @@ FAILS = decide_group(TRAINS, ranks_seen(rank(0), RAISED), NOW).group
         pytest.param(replace(FAILS, since=NOW - FINAL_SAVE_S - 1), look(*LEFT_40), Stage.CLOSING, STOP, "not written", id="storage hangs"),
         pytest.param(replace(FAILS, since=LATE), look(status(0), STUCK), Stage.CLOSING, STOP, "processes", id="a rank cannot be killed"),
         pytest.param(
-            replace(TRAINS, reports_steps=False),
+            TRAINS.with_progress(reports_steps=False),
             ranks_seen(silent(0), ended(1, 1, reports_steps=False, step=None)),
             Stage.CLOSING,
             STOP,
@@ -254,8 +257,8 @@ FAILS = decide_group(TRAINS, ranks_seen(rank(0), RAISED), NOW).group
 def test_a_failed_group_saves_its_state(before: Group, seen: Observation, stage: Stage, actions: Any, unsaved: str | None) -> None:
     decision = decide_group(before, seen, NOW)
     after = decision.group
-    assert (after.stage, decision.actions, after.outcome, after.reason) == (stage, actions, Outcome.FAILED, "UserError")
-    assert after.unsaved is None if unsaved is None else (after.unsaved or "").startswith(unsaved)
+    assert (after.stage, decision.actions, after.result.outcome, after.result.reason) == (stage, actions, Outcome.FAILED, "UserError")
+    assert after.result.unsaved is None if unsaved is None else (after.result.unsaved or "").startswith(unsaved)
 
 
 def test_a_job_that_stops_on_nan_does_not_save_that_state() -> None:
@@ -274,7 +277,7 @@ def test_a_later_request_shortens_and_one_that_saves_nothing_stays() -> None:
     assert asked.asked_again(5, save=False) == EndRequest(KEEP.at, 5, save=False)
     assert asked.asked_again(5, save=False).asked_again(30, save=True) == EndRequest(KEEP.at, 5, save=False)
     cancelled = decide_group(group(Stage.SAVING, end=replace(KEEP, save=False)), idle(), NOW)
-    assert (short(cancelled), cancelled.group.message) == ((Stage.CLOSING, STOP, "Stopped"), "ended on request")
+    assert (short(cancelled), cancelled.group.result.message) == ((Stage.CLOSING, STOP, "Stopped"), "ended on request")
 
 
 CLOSES = group(Stage.CLOSING, outcome=Outcome.FAILED, reason="UserError", message="rank 1 raised")
@@ -295,7 +298,7 @@ def test_closing(seen: Observation, stage: Stage, actions: Any, reason: str) -> 
 
 def test_the_end_is_when_the_last_rank_ended() -> None:
     after = decide_group(CLOSES, ranks_seen(ended(0, -9, NOW - 50), ended(1, 1, NOW - 60)), NOW).group
-    assert (after.ended_at, after.message, after.events) == (NOW - 50, "rank 1 raised", CLOSES.events)
+    assert (after.result.ended_at, after.result.message, after.log.events) == (NOW - 50, "rank 1 raised", CLOSES.log.events)
 
 
 @pytest.mark.parametrize("outcome", list(Outcome))
@@ -304,7 +307,7 @@ def test_the_end_is_when_the_last_rank_ended() -> None:
 def test_an_outcome_never_changes(stage: Stage, seen: Observation, outcome: Outcome) -> None:
     before = group(stage, outcome=outcome, reason="Why", message="so it is")
     after = decide_group(before, seen, NOW).group
-    assert (after.outcome, after.reason, after.message, after.end) == (outcome, "Why", "so it is", None)
+    assert (after.result.outcome, after.result.reason, after.result.message, after.end) == (outcome, "Why", "so it is", None)
 
 
 def test_nothing_follows_the_end() -> None:
@@ -349,23 +352,23 @@ def test_a_coordinator_that_takes_over_decides_the_same(before: Group, seen: Obs
     assert decide_group(before, seen, NOW) == first
     again = decide_group(first.group, seen, NOW + 0.01)
     assert again.actions == first.actions
-    assert again.group.generation == first.group.generation
-    assert (again.group.failures, again.group.incidents) == (first.group.failures, first.group.incidents)
-    assert again.group.events == first.group.events
+    assert again.group.generation.number == first.group.generation.number
+    assert (again.group.history.failures, again.group.history.incidents) == (first.group.history.failures, first.group.history.incidents)
+    assert again.group.log.events == first.group.log.events
 
 
 def test_a_spent_budget_ends_the_group() -> None:
     before = replace(TRAINS, spec=spec(max_infrastructure=0))
     decision = decide_group(before, ranks_seen(rank(0), KILLED), NOW)
     assert short(decision) == (Stage.SAVING, STOP, "BudgetSpent")
-    assert (decision.group.outcome, decision.group.incidents[-1].action) == (Outcome.LOST, "relaunch")
+    assert (decision.group.result.outcome, decision.group.history.incidents[-1].action) == (Outcome.LOST, "relaunch")
 
 
 @pytest.mark.parametrize(("node_lost", "cause"), [(False, "agent_lost"), (True, "node_lost")])
 def test_a_lost_agent_is_blamed_not_its_victim(node_lost: bool, cause: str) -> None:
     victim = ended(0, 1, NOW - 0.1, error=error("RuntimeError", PEER_GONE))
     died = AgentSeen(1, status(1, rank(1)), NOW - 0.05, died=True, node_lost=node_lost)
-    incident = decide_group(group(Stage.TRAINING, training=True), look(status(0, victim), died), NOW).group.incidents[-1]
+    incident = decide_group(group(Stage.TRAINING, training=True), look(status(0, victim), died), NOW).group.history.incidents[-1]
     assert (incident.cause, incident.blamed_rank, incident.blamed_node) == (cause, None, "n1")
 
 
@@ -387,7 +390,7 @@ def test_repeats_without_a_step_gained_wait_longer_each_time() -> None:
         stopped = decide_group(failed, idle(), NOW)
         waits.append((stopped.look_again_at or 0) - NOW if stopped.reason == "BackingOff" else 0.0)
         assert stopped.reason in ("BackingOff", "ReadingCatalog")
-        before = replace(TRAINS, failures=failed.failures)
+        before = TRAINS.with_history(failures=failed.history.failures)
     assert waits == [0.0, 1.0, 2.0, 4.0]
     assert decide_group(failed, idle(), NOW + 4.1).reason == "ReadingCatalog"
-    assert stopped.group.shown[0] == GroupPhase.RECOVERING
+    assert describe_phase(stopped.group)[0] == GroupPhase.RECOVERING

@@ -30,7 +30,8 @@ from tests.workers.make import (
 from workers.contract.agent_messages import RestoreOrder, Unfit
 from workers.contract.messages import Outcome, RunEnded
 from workers.policy.actions import ReadCatalog, StageCheckpoint
-from workers.policy.group import Observation, Stage
+from workers.policy.group import Stage
+from workers.policy.observation import Observation
 from workers.policy.restart import decide_group
 from workers.policy.restoring import STORAGE_S
 
@@ -159,29 +160,29 @@ def test_where_the_state_comes_from(seen: Observation, changes: dict[str, Any], 
 
 def test_no_valid_checkpoint_fails_with_the_list() -> None:
     group_ = decide_group(group(Stage.LOCATING), idle(catalog=(found(36, "truncated"), found(30, "flipped"))), NOW).group
-    assert group_.outcome == Outcome.FAILED
-    assert "step 36: truncated; step 30: flipped" in group_.message
+    assert group_.result.outcome == Outcome.FAILED
+    assert "step 36: truncated; step 30: flipped" in group_.result.message
 
 
 def test_a_torn_checkpoint_is_skipped_with_an_event_once() -> None:
     seen = idle(catalog=(found(36, "truncated"), found(30)))
     first = decide_group(group(Stage.LOCATING), seen, NOW)
     assert said(first) == ["StateUnusable"]
-    assert "step 36" in first.group.events[0].message
+    assert "step 36" in first.group.log.events[0].message
     assert said(decide_group(first.group.go(Stage.LOCATING, NOW), seen, NOW)) == ["StateUnusable"]
 
 
 def test_starting_from_zero_after_progress_is_reported() -> None:
     decision = decide_group(group(Stage.LOCATING), idle(catalog=()), NOW)
     assert said(decision) == ["Restoring"]
-    assert "40 steps are repeated" in decision.group.events[0].message
+    assert "40 steps are repeated" in decision.group.log.events[0].message
     assert said(decide_group(group(Stage.LOCATING, best_step=None), idle(catalog=()), NOW)) == []
 
 
 def test_storage_that_stays_away_loses_the_group() -> None:
     decision = decide_group(group(Stage.LOCATING, NOW - STORAGE_S - 1), idle(catalog_problem="OSError: EIO"), NOW)
     assert short(decision) == (Stage.CLOSING, STOP, "StorageUnavailable")
-    assert (decision.group.outcome, decision.group.message) == (Outcome.LOST, "checkpoints cannot be listed: OSError: EIO")
+    assert (decision.group.result.outcome, decision.group.result.message) == (Outcome.LOST, "checkpoints cannot be listed: OSError: EIO")
 
 
 def test_a_checkpoint_that_reads_badly_on_one_node_is_replaced_by_the_one_before() -> None:
@@ -189,7 +190,7 @@ def test_a_checkpoint_that_reads_badly_on_one_node_is_replaced_by_the_one_before
     seen = look(status(0, staged={url: None}), status(1, staged={url: unfit("checksum")}), catalog=(found(36), found(30)))
     decision = decide_group(group(Stage.STAGING, restore=RestoreOrder(Source.STORAGE, 36, url)), seen, NOW)
     assert short(decision) == (Stage.STAGING, (StageCheckpoint(found(30).url),), "ReadingCheckpoint")
-    assert decision.group.excluded == (found(36, "checksum"),)
+    assert decision.group.stored.excluded == (found(36, "checksum"),)
     assert said(decision) == ["StateUnusable"]
 
 
@@ -213,8 +214,8 @@ def test_a_sound_checkpoint_that_cannot_be_had_is_not_called_damaged(problems: A
     """An older one would lose steps that are there."""
     decision = decide_group(STAGING_36, staged_36(*problems), NOW)
     assert short(decision) == (Stage.CLOSING, STOP, reason)
-    assert (decision.group.outcome, decision.group.checks, decision.group.excluded) == (outcome, (), ())
-    assert decision.group.message.startswith(f"step 36 at {found(36).url}: it says ")
+    assert (decision.group.result.outcome, decision.group.stored.checks, decision.group.stored.excluded) == (outcome, (), ())
+    assert decision.group.result.message.startswith(f"step 36 at {found(36).url}: it says ")
 
 
 def test_a_checkpoint_that_storage_does_not_give_is_asked_for_again_then_the_group_is_lost() -> None:
@@ -226,7 +227,7 @@ def test_a_checkpoint_that_storage_does_not_give_is_asked_for_again_then_the_gro
         assert said(decision) == ["StateUnusable"]
     late = decide_group(again.group, away, NOW + STORAGE_S + 0.1)
     assert short(late) == (Stage.CLOSING, STOP, "StorageUnavailable")
-    assert (late.group.outcome, late.group.checks, late.group.excluded) == (Outcome.LOST, (), ())
+    assert (late.group.result.outcome, late.group.stored.checks, late.group.stored.excluded) == (Outcome.LOST, (), ())
     assert short(decide_group(again.group, staged_36(None, None), NOW + 50))[0] == Stage.LAUNCHING
     assert decide_group(again.group, staged_36(None, None), NOW + 50).group.away_since is None
 
@@ -240,14 +241,14 @@ def test_staging_waits_for_every_node() -> None:
 @pytest.mark.parametrize(("given", "made"), [(spec(committed_step=30), ()), (spec(), (committed(30),))])
 def test_a_job_does_not_start_from_zero_when_storage_lost_its_checkpoints(given: Any, made: Any) -> None:
     after = decide_group(group(Stage.LOCATING, given=given, checkpoints=made), idle(catalog=()), NOW).group
-    assert (after.outcome, after.reason) == (Outcome.FAILED, "NoValidCheckpoint")
-    assert "the checkpoint of step 30 is missing" in after.message
+    assert (after.result.outcome, after.result.reason) == (Outcome.FAILED, "NoValidCheckpoint")
+    assert "the checkpoint of step 30 is missing" in after.result.message
 
 
 def test_a_folder_that_belongs_to_another_ends_the_attempt_with_the_reason() -> None:
     decision = decide_group(group(Stage.LOCATING), idle(refused="/s belongs to job b"), NOW)
     assert short(decision) == (Stage.CLOSING, STOP, "StorageRefused")
-    assert (decision.group.outcome, decision.group.message) == (Outcome.FAILED, "/s belongs to job b")
+    assert (decision.group.result.outcome, decision.group.result.message) == (Outcome.FAILED, "/s belongs to job b")
 
 
 @pytest.mark.parametrize("catalog", [(), (found(30),)])
@@ -256,13 +257,13 @@ def test_a_run_that_ended_before_its_cluster_was_lost_is_not_restarted(catalog: 
     decision = decide_group(group(Stage.LOCATING), idle(catalog=catalog, run_ended=past), NOW)
     assert short(decision) == (Stage.CLOSING, STOP, "Completed")
     over = decide_group(decision.group, idle(), NOW + 1).group
-    assert (over.stage, over.outcome, over.ended_at) == (Stage.ENDED, Outcome.SUCCEEDED, NOW - 3600)
-    assert over.message == "attempt 1 had already ended when its cluster was lost: all 2 ranks exited with code 0"
+    assert (over.stage, over.result.outcome, over.result.ended_at) == (Stage.ENDED, Outcome.SUCCEEDED, NOW - 3600)
+    assert over.result.message == "attempt 1 had already ended when its cluster was lost: all 2 ranks exited with code 0"
 
 
 def test_a_checkpoint_that_fails_to_read_is_marked_damaged() -> None:
     """Even if only the manifest shows the damage, so that the lists show it too."""
     seen = idle(catalog=(found(36, "truncated"), found(30)), staged={found(30).url: unfit("flipped")})
     group_ = decide_group(group(Stage.LOCATING), seen, NOW).group
-    assert {c.url: c.problem for c in group_.checks} == {found(36).url: "truncated", found(30).url: "flipped"}
-    assert group_.damaged == {found(36).url, found(30).url}
+    assert {c.url: c.problem for c in group_.stored.checks} == {found(36).url: "truncated", found(30).url: "flipped"}
+    assert group_.stored.damaged == {found(36).url, found(30).url}

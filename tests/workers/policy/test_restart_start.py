@@ -35,7 +35,8 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import Outcome
 from workers.policy.actions import Launch, ReadCatalog, StopRanks
 from workers.policy.failing import LAUNCH_S
-from workers.policy.group import AGENT_LOST_S, AGENT_RETURN_S, AgentSeen, Group, Observation, Stage, new_group
+from workers.policy.group import Group, Stage, new_group
+from workers.policy.observation import AGENT_LOST_S, AGENT_RETURN_S, AgentSeen, Observation
 from workers.policy.restart import PLACING_S, decide_group
 
 SILENT = AgentSeen(1, None, NOW - 10)
@@ -99,7 +100,7 @@ def test_until_all_is_in_place(before: Group, seen: Observation, stage: Stage, a
 
 def test_outcome_of_a_group_that_cannot_be_placed() -> None:
     decision = decide_group(group(Stage.PLACING, NOW - PLACING_S - 1), look(status(0), SILENT), NOW)
-    assert (decision.group.outcome, decision.group.message) == (
+    assert (decision.group.result.outcome, decision.group.result.message) == (
         Outcome.LOST,
         f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: n1",
     )
@@ -111,7 +112,7 @@ def test_launch_records_the_lost_steps_in_the_incident() -> None:
     assert after.recovery is not None
     incident = after.recovery.incident
     assert (incident.restored_from, incident.resumed_step, incident.lost_steps) == (Source.MEMORY, 42, 1)
-    assert after.generation == NEXT
+    assert after.generation.number == NEXT
 
 
 @pytest.mark.parametrize(
@@ -123,7 +124,7 @@ def test_launch_records_the_lost_steps_in_the_incident() -> None:
 )
 def test_generation_numbers_never_start_over(seen: Observation) -> None:
     """The group's saved state is gone, but new checkpoints must still sort as the newest."""
-    assert decide_group(group(Stage.LOCATING, generation=-1, best_step=None), seen, NOW).group.generation == 8
+    assert decide_group(group(Stage.LOCATING, generation=-1, best_step=None), seen, NOW).group.generation.number == 8
 
 
 def test_first_launch_from_storage_says_so() -> None:
@@ -167,7 +168,7 @@ def test_launching(seen: Observation, since: float, stage: Stage, actions: Any, 
     decision = decide_group(group(Stage.LAUNCHING, since, generation=NEXT, restore=MEMORY_40), seen, NOW)
     assert short(decision) == (stage, actions, reason)
     assert decision.look_again_at == NOW + 1
-    assert [i.cause for i in decision.group.incidents] == ([cause] if cause else [])
+    assert [i.cause for i in decision.group.history.incidents] == ([cause] if cause else [])
 
 
 def test_launched_everywhere_is_training() -> None:
@@ -201,24 +202,24 @@ def test_an_agent_that_ends_before_its_ranks_are_launched_is_a_failure(stage: St
     before = group(stage, restore=STORAGE_30, recovery=recovery(), incidents=(recovery().incident,))
     decision = decide_group(before, look(status(0), agent), NOW)
     assert short(decision) == (Stage.STOPPING, (StopRanks(NEXT),), "Failure")
-    assert [(i.generation, i.cause) for i in decision.group.incidents] == [(GENERATION - 1, "signal"), (NEXT, "agent_lost")]
+    assert [(i.generation, i.cause) for i in decision.group.history.incidents] == [(GENERATION - 1, "signal"), (NEXT, "agent_lost")]
     assert (
-        decision.group.incidents[-1].message
+        decision.group.history.incidents[-1].message
         == f"infrastructure: the agent on node n1 was lost while KeepStep was {meanwhile}; all ranks restart in place"
     )
-    assert [f.signature for f in decision.group.failures] == ["agent_lost 1"]
+    assert [f.signature for f in decision.group.history.failures] == ["agent_lost 1"]
 
 
 @pytest.mark.parametrize("stage", [Stage.LOCATING, Stage.STAGING])
 def test_a_recovery_that_ends_an_agent_each_time_is_given_up(stage: Stage) -> None:
     """Reading a checkpoint may take the memory that the kernel then ends the agent for."""
     now, before, turns = NOW, group(stage, restore=STORAGE_30, recovery=recovery()), 0
-    while before.outcome is None:
+    while before.result.outcome is None:
         died = decide_group(before, look(status(0), replace(DIED, missing_since=now)), now)
-        now, turns = (died.group.not_before or now) + 1, turns + 1
+        now, turns = (died.group.history.not_before or now) + 1, turns + 1
         before = decide_group(died.group, look(status(0), status(1, incarnation=f"after turn {turns}"), catalog=(found(30),)), now).group
         assert turns < 20
-    assert (turns, before.outcome, before.reason) == (6, Outcome.LOST, "NoProgress")
+    assert (turns, before.result.outcome, before.result.reason) == (6, Outcome.LOST, "NoProgress")
     assert now - NOW > 1 + 2 + 4 + 8, "each turn waits longer"
 
 
@@ -226,19 +227,19 @@ def test_a_recovery_that_ends_an_agent_each_time_is_given_up(stage: Stage) -> No
 def test_an_end_before_the_ranks_run_is_immediate(stage: Stage) -> None:
     decision = decide_group(group(stage, restore=STORAGE_30), look(status(0), status(1, rank(1)), end=END), NOW)
     assert short(decision) == (Stage.CLOSING, STOP, "StoppingRanks")
-    assert (decision.group.outcome, decision.group.reason, said(decision)) == (Outcome.STOPPED, "Stopped", ["Ending"])
+    assert (decision.group.result.outcome, decision.group.result.reason, said(decision)) == (Outcome.STOPPED, "Stopped", ["Ending"])
 
 
 @pytest.mark.parametrize("stage", [Stage.PLACING, Stage.WARMING, Stage.LOCATING, Stage.STAGING, Stage.STOPPING])
 def test_a_node_that_left_the_cluster_is_not_awaited(stage: Stage) -> None:
     decision = decide_group(group(stage, restore=STORAGE_30, recovery=recovery()), look(status(0), LEFT, catalog=()), NOW)
     assert short(decision) == (Stage.CLOSING, STOP, "NodeLost")
-    assert (decision.group.outcome, decision.group.incidents[-1].action) == (Outcome.LOST, "relaunch")
-    assert decision.group.message == "node n1 left the cluster, so the job needs other nodes"
+    assert (decision.group.result.outcome, decision.group.history.incidents[-1].action) == (Outcome.LOST, "relaunch")
+    assert decision.group.result.message == "node n1 left the cluster, so the job needs other nodes"
 
 
 def test_an_end_that_was_asked_for_comes_before_the_loss_of_a_node() -> None:
-    assert decide_group(group(Stage.STOPPING), look(status(0), LEFT, end=END), NOW).group.outcome == Outcome.STOPPED
+    assert decide_group(group(Stage.STOPPING), look(status(0), LEFT, end=END), NOW).group.result.outcome == Outcome.STOPPED
 
 
 def test_staging_launches_only_when_all_are_stopped() -> None:

@@ -22,6 +22,7 @@ from tests.workers.make import (
     STOP,
     TRAINS,
     VICTIM,
+    change_group,
     ended,
     look,
     rank,
@@ -36,7 +37,9 @@ from tests.workers.make import (
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, GroupPhase, RankReport, ResumeResult
 from workers.policy.actions import TakeStacks, Unstage
-from workers.policy.group import AGENT_LOST_S, AGENT_PAUSED_S, AgentSeen, Group, Note, Observation, Stage, new_group
+from workers.policy.group import Group, Stage, new_group
+from workers.policy.group_phase import describe_phase
+from workers.policy.observation import AGENT_LOST_S, AGENT_PAUSED_S, AgentSeen, Note, Observation
 from workers.policy.restart import REAL_CAUSE_S, decide_group
 
 
@@ -86,14 +89,14 @@ def test_training(seen: Observation, stage: Stage, actions: Any, reason: str) ->
     [
         (TRAINS, ranks_seen(rank(0), rank(1, step_at=NOW - 1)), NOW - 0.1 + 8.05),
         (TRAINS, ranks_seen(rank(0, step_seconds=4.0), rank(1)), NOW - 0.1 + 12.05),
-        (replace(TRAINS, reports_steps=False), ranks_seen(silent(0), silent(1)), None),
+        (TRAINS.with_progress(reports_steps=False), ranks_seen(silent(0), silent(1)), None),
         (TRAINS, ranks_seen(silent(0, started_at=NOW), silent(1)), NOW + 8.05),
         (TRAINS, ranks_seen(VICTIM, rank(1)), NOW - 0.1 + REAL_CAUSE_S),
         (TRAINS, ranks_seen(rank(0), KILLED), NOW + 1),
         (TRAINS, ranks_seen(rank(0), rank(1), end=END), NOW + 30),
         (STARTS, ranks_seen(rank(0, new_step_at=None), rank(1)), NOW - 0.1 + 8.05),
-        (replace(STARTS, reports_steps=False), ranks_seen(silent(0, started_at=NOW - 0.4), silent(1)), NOW + 0.6),
-        (replace(STARTS, reports_steps=False), ranks_seen(silent(0)), NOW + 60),
+        (STARTS.with_progress(reports_steps=False), ranks_seen(silent(0, started_at=NOW - 0.4), silent(1)), NOW + 0.6),
+        (STARTS.with_progress(reports_steps=False), ranks_seen(silent(0)), NOW + 60),
     ],
 )
 def test_when_to_look_again(before: Group, seen: Observation, look_again_at: float | None) -> None:
@@ -112,22 +115,22 @@ def test_when_to_look_again(before: Group, seen: Observation, look_again_at: flo
 )
 def test_incident(seen: Observation, cause: str, kind: FailureClass, blamed_rank: int | None, blamed_node: str, action: str) -> None:
     after = decide_group(TRAINS, seen, NOW).group
-    incident = after.incidents[-1]
+    incident = after.history.incidents[-1]
     assert (incident.cause, incident.kind, incident.blamed_rank, incident.blamed_node) == (cause, kind, blamed_rank, blamed_node)
     assert incident.blamed_node_name == blamed_node
     assert (incident.action, incident.generation, incident.last_step) == (action, GENERATION, 40)
     assert incident.message.startswith("cause unclear: " if kind == "unknown" else f"{kind}: ")
-    assert [f.cause for f in after.failures] == [cause]
+    assert [f.cause for f in after.history.failures] == [cause]
 
 
 def test_repeated_steps_are_shown_and_may_be_saved() -> None:
-    again = replace(STARTS, restore=RestoreOrder(Source.STORAGE, 20, "/c/20"), best_step=40, recovery=recovery(), started_at=NOW - 99)
+    again = change_group(STARTS, restore=RestoreOrder(Source.STORAGE, 20, "/c/20"), best_step=40, recovery=recovery(), started_at=NOW - 99)
     starting = decide_group(again, ranks_seen(rank(0, step=25, new_step_at=None), rank(1, **FRESH)), NOW).group
-    assert (starting.stepping, starting.shown[1]) == (False, "waiting for the first new step")
+    assert (starting.stepping, describe_phase(starting)[1]) == (False, "waiting for the first new step")
     stepping = decide_group(again, ranks_seen(*(rank(n, step=25, new_step_at=None) for n in (0, 1))), NOW).group
-    assert (stepping.stage, stepping.training, stepping.stepping) == (Stage.TRAINING, False, True)
-    assert stepping.shown == (GroupPhase.RECOVERING, "repeating steps 21 to 40")
-    assert not replace(stepping, generation=GENERATION + 1).stepping
+    assert (stepping.stage, stepping.generation.training, stepping.stepping) == (Stage.TRAINING, False, True)
+    assert describe_phase(stepping) == (GroupPhase.RECOVERING, "repeating steps 21 to 40")
+    assert not stepping.with_generation(number=GENERATION + 1).stepping
 
 
 READ_AT = {"/c/30": None}
@@ -155,18 +158,18 @@ def test_a_later_attempt_expects_steps_where_an_earlier_one_reported_them() -> N
     """A script that needs long before keepstep.start() has not trained yet, and one that hangs there is found."""
     launched = ranks_seen(silent(0), silent(1))
     for prior, training in ((40, False), (None, True)):
-        before = replace(
+        before = change_group(
             new_group(spec(prior_best_step=prior), NOW), stage=Stage.TRAINING, generation=GENERATION, incarnations=STARTS.incarnations
         )
         decision = decide_group(before, launched, NOW)
-        assert decision.group.training is training
+        assert decision.group.generation.training is training
         assert (decision.look_again_at is not None) is (not training)
 
 
 def test_a_consequence_alone_is_judged_after_a_moment() -> None:
     decision = decide_group(TRAINS, ranks_seen(VICTIM, rank(1)), NOW - 0.1 + REAL_CAUSE_S + 0.001)
     assert short(decision) == (Stage.STOPPING, STOP, "Failure")
-    assert decision.group.incidents[-1].kind == FailureClass.UNKNOWN
+    assert decision.group.history.incidents[-1].kind == FailureClass.UNKNOWN
 
 
 def test_a_consequence_is_not_judged_before_the_other_node_has_answered() -> None:
@@ -177,34 +180,34 @@ def test_a_consequence_is_not_judged_before_the_other_node_has_answered() -> Non
     waits = decide_group(TRAINS, seen, failed_at + REAL_CAUSE_S + 0.2)
     assert (waits.reason, waits.look_again_at) == ("WaitingForCulprit", pytest.approx(failed_at + AGENT_LOST_S))
     answered = look(status(0, VICTIM), replace(quiet, heard_at=failed_at + 0.1))
-    assert decide_group(TRAINS, answered, failed_at + REAL_CAUSE_S + 0.2).group.incidents[-1].cause == "exception"
+    assert decide_group(TRAINS, answered, failed_at + REAL_CAUSE_S + 0.2).group.history.incidents[-1].cause == "exception"
     lost = look(status(0, VICTIM), replace(quiet, node_lost=True))
-    assert decide_group(TRAINS, lost, failed_at + REAL_CAUSE_S + 0.2).group.incidents[-1].cause == "node_lost"
-    assert decide_group(TRAINS, seen, failed_at + AGENT_LOST_S).group.incidents[-1].cause == "exception"
+    assert decide_group(TRAINS, lost, failed_at + REAL_CAUSE_S + 0.2).group.history.incidents[-1].cause == "node_lost"
+    assert decide_group(TRAINS, seen, failed_at + AGENT_LOST_S).group.history.incidents[-1].cause == "exception"
 
 
 def test_first_step_starts_the_training() -> None:
     decision = decide_group(STARTS, ranks_seen(rank(0), rank(1)), NOW)
-    assert (decision.reason, decision.group.training, decision.group.started_at, said(decision)) == ("Training", True, NOW, [])
-    assert decision.group.shown[0] == GroupPhase.RUNNING
+    assert (decision.reason, decision.group.generation.training, decision.group.started_at, said(decision)) == ("Training", True, NOW, [])
+    assert describe_phase(decision.group)[0] == GroupPhase.RUNNING
 
 
 def test_first_new_step_ends_the_recovery() -> None:
     ranks = [rank(n, started_at=NOW - 0.7, restored_at=NOW - 0.6, new_step_at=NOW - 0.5) for n in (0, 1)]
     open_one = recovery(restored_from=Source.MEMORY, lost_steps=0)
     older = replace(open_one.incident, generation=GENERATION - 2)
-    before = replace(STARTS, started_at=NOW - 99, recovery=open_one, incidents=(older, open_one.incident))
+    before = change_group(STARTS, started_at=NOW - 99, recovery=open_one, incidents=(older, open_one.incident))
     decision = decide_group(before, ranks_seen(*ranks), NOW)
-    assert [i.generation for i in decision.group.incidents] == [GENERATION - 2, GENERATION - 1]
+    assert [i.generation for i in decision.group.history.incidents] == [GENERATION - 2, GENERATION - 1]
     assert (decision.reason, decision.group.recovery, said(decision)) == ("Training", None, ["Recovered"])
-    assert decision.group.incidents[-1].recovery_seconds == pytest.approx(0.5)
-    assert decision.group.events[-1].message == "signal: recovered in 0.500 s from memory, 0 steps lost"
+    assert decision.group.history.incidents[-1].recovery_seconds == pytest.approx(0.5)
+    assert decision.group.log.events[-1].message == "signal: recovered in 0.500 s from memory, 0 steps lost"
     warned = decide_group(before.say(NOW - 9, EventReason.STATE_NOT_SAVED, "an average"), ranks_seen(*ranks), NOW)
-    assert warned.group.events[-1].message.endswith("0 steps repeated, but the resume may be wrong: see StateNotSaved")
+    assert warned.group.log.events[-1].message.endswith("0 steps repeated, but the resume may be wrong: see StateNotSaved")
 
 
 def test_a_finished_job_that_reported_no_step_has_still_run() -> None:
-    before = replace(STARTS, reports_steps=False, best_step=None)
+    before = STARTS.with_progress(reports_steps=False, best_step=None)
     ranks = [replace(silent(n), exit_code=0, ended_at=NOW) for n in (0, 1)]
     decision = decide_group(before, ranks_seen(*ranks), NOW)
     assert short(decision) == (Stage.FINISHING, STOP, "WritingFinalCheckpoint")
@@ -212,9 +215,9 @@ def test_a_finished_job_that_reported_no_step_has_still_run() -> None:
 
 
 def test_best_step_and_attachment_are_remembered() -> None:
-    after = decide_group(replace(TRAINS, reports_steps=False), ranks_seen(rank(0, step=47), rank(1, step=46)), NOW).group
-    assert (after.best_step, after.reports_steps, [r.rank for r in after.ranks]) == (47, True, [0, 1])
-    assert decide_group(TRAINS, ranks_seen(rank(0, generation=2, step=99), rank(1)), NOW).group.best_step == 40
+    after = decide_group(TRAINS.with_progress(reports_steps=False), ranks_seen(rank(0, step=47), rank(1, step=46)), NOW).group
+    assert (after.progress.best_step, after.progress.reports_steps, [r.rank for r in after.ranks]) == (47, True, [0, 1])
+    assert decide_group(TRAINS, ranks_seen(rank(0, generation=2, step=99), rank(1)), NOW).group.progress.best_step == 40
 
 
 @pytest.mark.parametrize(

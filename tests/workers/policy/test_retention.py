@@ -54,7 +54,7 @@ def test_abandoned_ones_go_once_a_good_one_is_verified(verified: int, gone: tupl
 
 
 def test_older_ones_make_room_when_storage_is_full() -> None:
-    group = replace(TRAINS, checkpoints=(committed(20),))
+    group = TRAINS.with_stored(checkpoints=(committed(20),))
     seen = idle(results=(Failed(SaveCheckpoint(GENERATION, 40), "DISK_FULL", is_full=True),))
     for older, expected in ((1, (ReadBack(found(20).url),)), (0, (ReadBack(found(20).url),)), (0, ())):
         group, tasks = take_results(group, seen, NOW)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from keepstep.protocol.report import Source
-from tests.workers.make import NEXT, NOW, TRAINS, committed, found, group, idle, rank, ranks_seen, spec, with_memory
+from tests.workers.make import NEXT, NOW, TRAINS, change_group, committed, found, group, idle, rank, ranks_seen, spec, with_memory
 from workers.contract.agent_messages import CheckpointFound
 from workers.contract.messages import FailureClass, Origin
 from workers.policy.causes import Cause
@@ -17,7 +17,7 @@ from workers.policy.rollback import has_tried, roll_back
 from workers.policy.verdict import Verdict
 
 VERDICT = Verdict(FailureClass.USER, Cause.NON_FINITE, 1, "NaN", "non_finite", NOW)
-SAVED = replace(TRAINS, checkpoints=(committed(20), committed(40)), ranks=(rank(0), rank(1)))
+SAVED = change_group(TRAINS, checkpoints=(committed(20), committed(40)), ranks=(rank(0), rank(1)))
 STOPPED = roll_back(SAVED, NOW, VERDICT, 37, 38).group
 
 
@@ -42,7 +42,7 @@ def repeating() -> Group:
 def test_where_it_goes(before: Group, catalog: tuple[CheckpointFound, ...] | None, reason: str, step: int | None) -> None:
     decision = decide_group(before, with_memory((40,), (40,), catalog=catalog), NOW)
     assert (decision.reason, decision.group.restore and decision.group.restore.step) == (reason, step)
-    assert any("goes back to its start" in event.message for event in decision.group.events) == (step == 0)
+    assert any("goes back to its start" in event.message for event in decision.group.log.events) == (step == 0)
 
 
 def test_it_never_abandons_the_origin() -> None:
@@ -56,8 +56,14 @@ def test_storage_that_stays_away_does_not_bring_the_snapshots_back() -> None:
 
 def test_repeated_steps_are_progress_at_no_cost() -> None:
     after = repeating()
-    assert (after.is_rolling_back, after.training, after.best_step, after.checkpoint_step, after.failures) == (False, True, 21, 20, ())
-    assert [(each.resumed_step, each.lost_steps, each.verification) for each in after.incidents] == [(20, 20, "unverified")]
+    assert (after.is_rolling_back, after.generation.training, after.progress.best_step, after.checkpoint_step, after.history.failures) == (
+        False,
+        True,
+        21,
+        20,
+        (),
+    )
+    assert [(each.resumed_step, each.lost_steps, each.verification) for each in after.history.incidents] == [(20, 20, "unverified")]
 
 
 @pytest.mark.parametrize(("newest", "step"), [(found(40), 20), (replace(found(40), attempt=1, generation=NEXT), 40)])

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import SketchHeader, Verification
-from tests.workers.make import GENERATION, NOW, RAISED, error, group, held, look, rank, ranks_seen, recovery, spec, status
+from tests.workers.make import GENERATION, NOW, RAISED, change_group, error, group, held, look, rank, ranks_seen, recovery, spec, status
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import Failure, FailureClass
 from workers.policy.budget import charge
@@ -29,7 +29,7 @@ NEWEST = RestoreOrder(Source.MEMORY, 40)
 
 
 def count_warnings(after: Group) -> int:
-    return [event.reason for event in after.events].count("WorkSkipped")
+    return [event.reason for event in after.log.events].count("WorkSkipped")
 
 
 @pytest.mark.parametrize(
@@ -71,35 +71,35 @@ def test_a_skipped_error_warns_once(restore: RestoreOrder | None, facts: dict[st
     after = group(Stage.TRAINING, failures=(ERROR,), restore=restore, reports_steps=restore is not None)
     for _ in range(2):
         after = decide_group(after, ranks_seen(rank(0, **facts), rank(1, **facts)), NOW).group
-    assert (count_warnings(after), after.failures[0].rerun_step) == (warnings, rerun_step)
+    assert (count_warnings(after), after.history.failures[0].rerun_step) == (warnings, rerun_step)
 
 
 @pytest.mark.parametrize(("restore", "step", "warnings"), [(REPEAT, 40, 0), (REPEAT, None, 1), (NEWEST, None, 1)])
 def test_an_error_after_the_last_step(restore: RestoreOrder, step: int | None, warnings: int) -> None:
     ranks = tuple(rank(i, step=step, restored=restore.step, exit_code=0, ended_at=NOW) for i in (0, 1))
     after = finish(group(Stage.FINISHING, failures=(ERROR,), restore=restore, ranks=ranks), ranks_seen(*ranks), NOW + 9999).group
-    assert (after.outcome, count_warnings(after)) == ("SUCCEEDED", warnings)
+    assert (after.result.outcome, count_warnings(after)) == ("SUCCEEDED", warnings)
 
 
 @pytest.mark.parametrize(("step_s", "failures", "pause_s"), [(1, (), 0), (90, (), 72), (1e9, (), 180), (1e9, (EARLIER,), 12)])
 def test_the_pause_is_a_share_of_the_training_since_the_last_error(step_s: float, failures: tuple[Failure, ...], pause_s: int) -> None:
     seen = ranks_seen(rank(0), replace(RAISED, step_seconds=step_s))
-    assert decide_group(group(Stage.TRAINING, given=AUTO, failures=failures), seen, NOW).group.not_before == NOW + pause_s
+    assert decide_group(group(Stage.TRAINING, given=AUTO, failures=failures), seen, NOW).group.history.not_before == NOW + pause_s
 
 
 @pytest.mark.parametrize("name", ["ValueError", "Long" * 30])
 def test_only_an_error_that_returns_is_the_users(name: str) -> None:
     seen = ranks_seen(rank(0, restored=0), replace(RAISED, restored=0, error=error(name, "bad sample")))
     first = decide_group(group(Stage.TRAINING, given=AUTO), seen, NOW).group
-    second = decide_group(group(Stage.TRAINING, given=AUTO, restore=REPEAT, failures=first.failures), seen, NOW).group
-    assert [each.incidents[-1].kind for each in (first, second)] == ["unknown", "user_error"]
-    assert first.events[-1].message.startswith("cause unclear: rank 1 raised")
+    second = decide_group(group(Stage.TRAINING, given=AUTO, restore=REPEAT, failures=first.history.failures), seen, NOW).group
+    assert [each.history.incidents[-1].kind for each in (first, second)] == ["unknown", "user_error"]
+    assert first.log.events[-1].message.startswith("cause unclear: rank 1 raised")
 
 
 def test_code_that_lacked_memory_runs_again_at_once() -> None:
     seen = ranks_seen(rank(0, step=41), replace(RAISED, error=error("MemoryError", ""), step_seconds=1e9))
     after = decide_group(group(Stage.TRAINING), seen, NOW).group
-    assert (after.failures[-1].rerun_step, after.not_before) == (40, NOW)
+    assert (after.history.failures[-1].rerun_step, after.history.not_before) == (40, NOW)
 
 
 SEGFAULT = Verdict(FailureClass.INFRASTRUCTURE, Cause.SIGNAL, 0, "", "signal SIGSEGV", NOW, signal=11)
@@ -108,7 +108,7 @@ HANG = Verdict(FailureClass.UNKNOWN, Cause.HANG, 0, "", "hang at evaluate", NOW)
 
 def crash(before: Group, verdict: Verdict, reached: int, **facts: Any) -> Group:
     ranks = (rank(0, **{"step": reached, "restored": 0} | facts), rank(1, step=reached, restored=0))
-    return charge(replace(before, best_step=reached, ranks=ranks, reports_steps=True), NOW, verdict)[0]
+    return charge(change_group(before, best_step=reached, ranks=ranks, reports_steps=True), NOW, verdict)[0]
 
 
 def train_past(before: Group, step: int, start: int) -> Group:
@@ -133,7 +133,7 @@ def train_past(before: Group, step: int, start: int) -> Group:
     ],
 )
 def test_which_crashes_run_again(verdict: Verdict, facts: dict[str, Any], rerun_step: int | None) -> None:
-    assert crash(group(Stage.TRAINING), verdict, 40, **facts).failures[-1].rerun_step == rerun_step
+    assert crash(group(Stage.TRAINING), verdict, 40, **facts).history.failures[-1].rerun_step == rerun_step
 
 
 @pytest.mark.parametrize(
@@ -176,7 +176,7 @@ def test_a_rerun_that_fails_twice_before_its_step_gives_way_to_the_newest_state(
     after = crash(group(Stage.LOCATING, restore=REPEAT, recovery=recovery(), generation=GENERATION - 1), SEGFAULT, 40)
     for start in starts:
         after = crash(after, verdict, 40, step=None, restored=39)
-        assert decide_group(replace(after, not_before=NOW), seen, NOW).group.restore.step == start
+        assert decide_group(after.with_history(not_before=NOW), seen, NOW).group.restore.step == start
 
 
 def test_a_rerun_that_raises_in_the_code_that_crashed_warns() -> None:

@@ -40,16 +40,18 @@ def killed(number: int, **changes: Any) -> RankReport:
 def decide(before: Group, *changed: RankReport, now: float = NOW) -> Decision:
     """Ranks that are not ``changed`` are healthy. Stacks arrive at once."""
     by_rank = {r.rank: replace(r, role=ROLES[r.rank]) for r in (rank(0), *map(serving, (1, 2, 3)), *changed)}
-    agents = (status(n, r, stacks_of=before.stacks_asked_at, stacks=(stacks(n, "main (train.py:9)"),)) for n, r in by_rank.items())
+    agents = (
+        status(n, r, stacks_of=before.generation.stacks_asked_at, stacks=(stacks(n, "main (train.py:9)"),)) for n, r in by_rank.items()
+    )
     return decide_group(before, look(*agents), now)
 
 
 def incidents(decision: Decision) -> list[tuple[Any, ...]]:
-    return [(i.cause, i.blamed_rank, i.action) for i in decision.group.incidents]
+    return [(i.cause, i.blamed_rank, i.action) for i in decision.group.history.incidents]
 
 
 TRAINS = training()
-EXAMINED = replace(TRAINS, stacks_asked_at=NOW - 1)
+EXAMINED = TRAINS.with_generation(stacks_asked_at=NOW - 1)
 REMOTE = "Detected at node loss. Additional GRPC error information from remote target /job:{}/replica:0/task:0 grpc_status:{}"
 BAD_LABEL, PS_GONE = error("InvalidArgumentError", REMOTE.format("worker", 3)), error("UnavailableError", REMOTE.format("ps", 14))
 NO_FILE = error("NotFoundError", REMOTE.format("worker", 5))
@@ -70,7 +72,7 @@ WAITS = rank(0, step_at=NOW - 10)
         (TRAINS, [rank(0, step=None), killed(1)], Stage.STOPPING, [("signal", 1, ALL)]),
         (TRAINS, [ended(0, -9)], Stage.STOPPING, [("signal", 0, ALL)]),
         (TRAINS, [killed(1, launcher_lost=True)], Stage.STOPPING, [("launcher_lost", None, ALL)]),
-        (replace(TRAINS, training=False), [killed(1)], Stage.STOPPING, [("signal", 1, ALL)]),
+        (TRAINS.with_generation(training=False), [killed(1)], Stage.STOPPING, [("signal", 1, ALL)]),
         (training(max_infrastructure=1), [killed(1), killed(2)], Stage.SAVING, [("signal", 1, ALONE), ("signal", 2, "relaunch")]),
         (TRAINS, [serving(1, ended_at=NOW, exit_code=0)], Stage.SAVING, [("early_exit", 1, "stop")]),
         (training(steps=40), [ended(0)], Stage.FINISHING, []),
@@ -86,7 +88,7 @@ WAITS = rank(0, step_at=NOW - 10)
 def test_the_role_decides_who_restarts(before: Group, ranks: list[RankReport], stage: Stage, expected: list[Any]) -> None:
     decision = decide(before, *ranks)
     assert (decision.group.stage, incidents(decision)) == (stage, expected)
-    assert len(decision.group.failures) == len(expected)
+    assert len(decision.group.history.failures) == len(expected)
     ordered = [action.rank for action in decision.actions if isinstance(action, RestartRank)]
     assert ordered == [blamed for _, blamed, _ in expected if stage is Stage.TRAINING]
 
@@ -96,16 +98,16 @@ def test_a_restart_is_ordered_until_it_shows_and_closed_by_the_next_step() -> No
     assert short(again) == (Stage.TRAINING, (RestartRank(GENERATION, 1, 0),), "Training")
     new = serving(1, restarts=1, started_at=NOW)
     started = decide(again.group, new)
-    assert (started.actions, [i.recovered_at for i in started.group.incidents]) == ((), [None])
+    assert (started.actions, [i.recovered_at for i in started.group.history.incidents]) == ((), [None])
     closed = decide(started.group, new, rank(0, step=41, step_at=NOW + 1), now=NOW + 1).group
-    assert [(i.recovery_seconds, i.lost_steps, i.blamed_node) for i in closed.incidents] == [(1.5, 0, "n1")]
+    assert [(i.recovery_seconds, i.lost_steps, i.blamed_node) for i in closed.history.incidents] == [(1.5, 0, "n1")]
     assert timesheet(closed, NOW + 2).pending is Bucket.PRODUCTIVE
     assert Bucket.RECOVERY not in closed.books.seconds
 
 
 def test_a_worker_that_dies_again_without_a_step_waits() -> None:
     second = decide(decide(TRAINS, killed(1)).group, killed(1, restarts=1))
-    assert (second.actions, len(second.group.incidents)) == ((), 2)
+    assert (second.actions, len(second.group.history.incidents)) == ((), 2)
     assert decide(second.group, killed(1, restarts=1), now=NOW + 1).actions == (RestartRank(GENERATION, 1, 1),)
 
 

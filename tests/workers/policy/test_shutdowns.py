@@ -9,7 +9,8 @@ import pytest
 from tests.workers.make import GENERATION, NOW, group, look, rank, ranks_seen, status
 from workers.contract.messages import Outcome
 from workers.policy.actions import PauseRanks, StopRanks, TerminateRanks
-from workers.policy.group import Shutdown, Stage
+from workers.policy.group import Stage
+from workers.policy.observation import Shutdown
 from workers.policy.restart import decide_group
 from workers.policy.shutdowns import have_all_ranks_ended
 
@@ -34,7 +35,7 @@ STARTING = {"restored_at": None, "new_step_at": None, "step": None, "step_at": N
 def test_how_ranks_leave(shutdowns: dict[str, Shutdown], ranks: dict[str, Any], action: type | None, reason: str) -> None:
     before = group(Stage.TRAINING, training=ranks is not STARTING, started_at=NOW - 20)
     decision = decide_group(before, ranks_seen(rank(0, **ranks), rank(1, **ranks), shutdowns=shutdowns), NOW)
-    assert (next(map(type, decision.actions), None), decision.reason, decision.group.failures) == (action, reason, ())
+    assert (next(map(type, decision.actions), None), decision.reason, decision.group.history.failures) == (action, reason, ())
 
 
 @pytest.mark.parametrize(("stopped", "fenced", "ended"), [(True, GENERATION, True), (False, GENERATION, False), (True, 0, False)])

@@ -18,6 +18,7 @@ from tests.workers.make import (
     SAVE,
     STORAGE_30,
     TRAINS,
+    change_group,
     committed,
     group,
     held,
@@ -34,7 +35,10 @@ from workers.contract.messages import FailureClass, Outcome, RankReport
 from workers.policy.causes import Cause
 from workers.policy.checkpoint_actions import CheckpointState, Failed, RequestCheckpoint
 from workers.policy.checkpoint_schedule import storage_pause
-from workers.policy.group import Observation, Stage, StorageWait
+from workers.policy.group import Stage
+from workers.policy.group_phase import describe_phase
+from workers.policy.group_state import StorageWait
+from workers.policy.observation import Observation
 from workers.policy.restart import decide_group
 from workers.policy.storage_wait import FREE_NODES_S, blame_storage
 from workers.policy.verdict import Verdict
@@ -63,8 +67,8 @@ def stopped(storage: StorageStatus = FINE, **changes: Any) -> Observation:
 )
 def test_the_probe_decides_whose_error_it_is(failed: RankReport, storage: StorageStatus, causes: list[str], charges: int) -> None:
     after = decide_group(TRAINS, look(status(0, rank(0)), status(1, failed, storage=storage)), NOW).group
-    assert ([incident.cause for incident in after.incidents], len(after.failures)) == (causes, charges)
-    assert not any(map(gives_strike, after.incidents))
+    assert ([incident.cause for incident in after.history.incidents], len(after.history.failures)) == (causes, charges)
+    assert not any(map(gives_strike, after.history.incidents))
 
 
 @pytest.mark.parametrize(("storage", "is_excused"), [(AWAY, True), (FULL, False), (FINE, False)])
@@ -89,8 +93,8 @@ def test_only_unreadable_storage_explains_a_hang(storage: StorageStatus, is_excu
 )
 def test_a_restart_during_an_outage(stage: Stage, facts: dict[str, Any], storage: StorageStatus, reason: str) -> None:
     decision = decide_group(group(stage, NOW - DAY, recovery=recovery(), started_at=NOW - DAY, **facts), stopped(storage), NOW)
-    assert (decision.reason, decision.group.failures) == (reason, ())
-    assert decision.group.shown[1].startswith("waiting for storage: ") is (reason == "WaitingForStorage")
+    assert (decision.reason, decision.group.history.failures) == (reason, ())
+    assert describe_phase(decision.group)[1].startswith("waiting for storage: ") is (reason == "WaitingForStorage")
 
 
 @pytest.mark.parametrize("has_copy", [True, False])
@@ -114,11 +118,11 @@ def test_the_final_checkpoint_is_tried_until_a_cancel(stage: Stage, facts: dict[
     waits = decide_group(group(stage, **facts), stopped(results=REFUSED), NOW)
     assert short(waits) == (stage, (), "WritingFinalCheckpoint")
     again = decide_group(waits.group, stopped(), NOW + DAY)
-    assert (again.actions, again.group.events) == (SAVE, ())
+    assert (again.actions, again.group.log.events) == (SAVE, ())
     last_try = decide_group(waits.group, stopped(end=CANCEL), NOW)
     assert last_try.actions == SAVE
     after = decide_group(last_try.group, stopped(end=CANCEL, results=REFUSED), NOW).group
-    assert (after.stage, after.outcome, after.unsaved) == (Stage.CLOSING, cut_short, "step 40: full")
+    assert (after.stage, after.result.outcome, after.result.unsaved) == (Stage.CLOSING, cut_short, "step 40: full")
 
 
 @pytest.mark.parametrize(("end", "stage"), [(None, Stage.CLOSING), (SUSPEND, Stage.CLOSING), (CANCEL, Stage.ENDED)])
@@ -143,12 +147,12 @@ def test_pauses_grow_to_a_minute() -> None:
     ],
 )
 def test_an_interrupted_checkpoint_is_made_up_for(every_steps: int, facts: dict[str, Any], asks: bool) -> None:
-    restarted = replace(TRAINS, spec=spec(every_steps=every_steps), **{"restore": MEMORY_40} | facts)
+    restarted = change_group(TRAINS, spec=spec(every_steps=every_steps), **{"restore": MEMORY_40} | facts)
     actions = decide_group(restarted, ranks_seen(rank(0), rank(1)), NOW).actions
     assert any(isinstance(action, RequestCheckpoint) for action in actions) is asks
 
 
 def test_the_incident_of_a_kill_explains_its_long_recovery() -> None:
     killed = decide_group(TRAINS, look(status(0, rank(0)), status(1, KILLED)), NOW).group
-    (incident,) = decide_group(killed, stopped(AWAY), NOW).group.incidents
+    (incident,) = decide_group(killed, stopped(AWAY), NOW).group.history.incidents
     assert "wait for the storage" in incident.message

@@ -25,7 +25,8 @@ from tests.workers.make import (
 )  # fmt: skip
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, Origin, Outcome, RankReport
-from workers.policy.group import Observation, Stage
+from workers.policy.group import Stage
+from workers.policy.observation import Observation
 from workers.policy.restart import decide_group
 
 TRAINS = group(Stage.TRAINING, training=True, started_at=NOW - 15)
@@ -56,10 +57,10 @@ def test_success_may_ask_for_more_than_exit_codes(
     seen = look(*(status(n, replace(LEFT_ALL[n], step=steps[n]), missing_files=by_node[n]) for n in (0, 1)))
     decision = decide_group(replace(TRAINS, spec=spec(**asks)), seen, NOW)
     assert decision.reason == reason
-    assert said_of_it in decision.group.message
+    assert said_of_it in decision.group.result.message
     if reason == "Incomplete":
-        incident = decision.group.incidents[-1]
-        assert (incident.cause, incident.kind, decision.group.outcome) == ("incomplete", FailureClass.USER, Outcome.FAILED)
+        incident = decision.group.history.incidents[-1]
+        assert (incident.cause, incident.kind, decision.group.result.outcome) == ("incomplete", FailureClass.USER, Outcome.FAILED)
 
 
 def test_a_resumed_rank_that_had_nothing_left_to_do_is_complete() -> None:
@@ -72,7 +73,7 @@ def test_a_resumed_rank_that_had_nothing_left_to_do_is_complete() -> None:
 def test_an_end_without_any_progress_causes_a_warning(best_step: int | None, asks: dict[str, Any], warned: bool) -> None:
     before = group(Stage.FINISHING, best_step=best_step, reports_steps=best_step is not None, given=spec(**asks))
     after = decide_group(before, idle(), NOW)
-    assert after.group.outcome == Outcome.SUCCEEDED
+    assert after.group.result.outcome == Outcome.SUCCEEDED
     assert ("FinishedWithoutProgress" in said(after)) is warned
 
 
@@ -89,7 +90,7 @@ def test_a_non_finite_metric_is_reported_once_per_generation() -> None:
     first = decide_group(TRAINS, ranks_seen(rank(0, nonfinite=(("loss", 39),)), NAN), NOW)
     assert said(first).count("NonFinite") == 1
     again = decide_group(first.group, ranks_seen(rank(0), replace(NAN, nonfinite=(("loss", 38), ("norm", 40)))), NOW)
-    assert [e.message for e in again.group.events if e.reason == "NonFinite"] == [
+    assert [e.message for e in again.group.log.events if e.reason == "NonFinite"] == [
         "metric loss on rank 0 became NaN or infinite at step 39",
         "metric norm on rank 1 became NaN or infinite at step 40",
     ]
@@ -107,7 +108,7 @@ def test_a_job_may_roll_back_on_metrics_that_stay_non_finite(seen: Observation, 
     decision = decide_group(replace(TRAINS, spec=spec(stop_on_nan=True)), seen, NOW)
     assert decision.reason == reason
     if reason == "RollingBack":
-        incident = decision.group.incidents[-1]
+        incident = decision.group.history.incidents[-1]
         assert (incident.cause, incident.kind, incident.blamed_rank) == ("non_finite", FailureClass.UNKNOWN, 1)
         assert "rank 1 has reported NaN or infinite values of loss since step 38" in incident.message
 
@@ -139,8 +140,8 @@ DONE = {"phase": RankPhase.DONE}
 def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...], unsaved: str | None) -> None:
     before = group(Stage.ENDING, NOW - 31, end=END, reports_steps=ranks[0].reports_steps)
     after = decide_group(before, ranks_seen(*ranks), NOW)
-    messages = [e.message for e in after.group.events if e.reason == "Ending" and e.rank is not None]
-    assert after.group.outcome == Outcome.STOPPED
+    messages = [e.message for e in after.group.log.events if e.reason == "Ending" and e.rank is not None]
+    assert after.group.result.outcome == Outcome.STOPPED
     assert bool(messages) is (unsaved is not None)
     if unsaved is not None:
         assert messages[0].startswith(f"{unsaved}:")
@@ -149,7 +150,7 @@ def test_a_grace_period_without_a_save_is_reported(ranks: tuple[RankReport, ...]
 def test_a_script_without_steps_is_relaunched_not_recovered() -> None:
     before = group(Stage.TRAINING, reports_steps=False, recovery=recovery(last_step=None))
     after = decide_group(before, ranks_seen(silent(0, started_at=NOW - 0.5), silent(1, started_at=NOW - 0.5)), NOW)
-    (event,) = [e for e in after.group.events if e.reason == "Recovered"]
+    (event,) = [e for e in after.group.log.events if e.reason == "Recovered"]
     assert "relaunched in 0.500 s; the script reports no steps" in event.message
 
 
@@ -158,5 +159,5 @@ def test_a_job_that_starts_where_another_ended_says_so_if_it_makes_no_step(reach
     given = spec(origin=Origin("job-before", "/storage/job-before/checkpoints/40", 40))
     ranks = (ended(0, step=reached), ended(1, step=reached))
     before = group(Stage.FINISHING, given=given, ranks=ranks, restore=RestoreOrder(Source.STORAGE, 40, "/c/40"))
-    message = decide_group(before, idle(), NOW).group.message
+    message = decide_group(before, idle(), NOW).group.result.message
     assert ("it started from step 40 and made no new step" in message) is warned

@@ -49,9 +49,9 @@ def test_who_is_to_blame(nodes: Any, waited: float, outcome: Outcome | None, rea
     """At the first start, and in the middle of a recovery: the next placement takes the blamed node last."""
     before = group(Stage.WARMING, NOW - waited, recovery=began_with, given=spec(nodes=len(nodes)))
     after = decide_group(before, look(*nodes), NOW).group
-    assert (after.outcome, after.reason) == (outcome, reason)
+    assert (after.result.outcome, after.result.reason) == (outcome, reason)
     if outcome is not None:
-        (incident,) = after.incidents
+        (incident,) = after.history.incidents
         assert incident.action == ("relaunch" if outcome is Outcome.LOST else "stop")
         assert incident.blamed_node == (blamed or ("n9" if began_with else None))
         assert incident.blamed_node_name == blamed
@@ -61,14 +61,14 @@ def test_a_node_that_refuses_a_launch_is_blamed_once_the_others_have_stopped() -
     refuses = status(1, ready=False, problem="GPU 1 is occupied", problem_kind=NODE, generation=GENERATION - 1, stopped=True)
     stopping = decide_group(group(Stage.LAUNCHING, restore=NOTHING), look(status(0), refuses), NOW).group
     after = decide_group(stopping, look(status(0, stopped=True), refuses), NOW + 100).group
-    assert (after.outcome, after.reason) == (Outcome.LOST, "CannotStart")
-    assert [(one.kind, one.cause, one.blamed_node) for one in after.incidents] == [(NODE, "cannot_start", "n1")]
+    assert (after.result.outcome, after.result.reason) == (Outcome.LOST, "CannotStart")
+    assert [(one.kind, one.cause, one.blamed_node) for one in after.history.incidents] == [(NODE, "cannot_start", "n1")]
 
 
 def test_a_failed_first_start_is_charged_to_the_infrastructure_budget() -> None:
     after = decide_group(group(Stage.WARMING, NOW - 1), look(status(0), unready(1, NODE)), NOW).group
-    assert [(f.kind, f.cause) for f in after.failures] == [(NODE, "cannot_start")]
-    assert after.message == "node n1 cannot start the command: no"
+    assert [(f.kind, f.cause) for f in after.history.failures] == [(NODE, "cannot_start")]
+    assert after.result.message == "node n1 cannot start the command: no"
 
 
 @pytest.mark.parametrize(
@@ -115,4 +115,4 @@ def test_when_a_refusing_storage_ends_the_job(refusing: int, facts: Any, started
     nodes = [replace(unready(index, NODE), storage_refused=True) if index < refusing else status(index) for index in range(2)]
     given = replace(spec(nodes=2), **{"names_storage": True, "first_generation": 0} | facts)
     before = replace(group(Stage.WARMING, NOW - 1, given=given), started_at=started_at)
-    assert decide_group(before, look(*nodes), NOW).group.outcome is outcome
+    assert decide_group(before, look(*nodes), NOW).group.result.outcome is outcome

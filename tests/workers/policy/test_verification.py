@@ -13,7 +13,8 @@ from tests.workers.make import GENERATION, NOW, RAISED, committed, group, held, 
 from workers.contract.agent_messages import CheckpointFound, MergedVerdict, RestoreOrder
 from workers.contract.messages import ResumeResult
 from workers.policy.checkpoint_actions import CheckpointState, RequestCheckpoint, SaveCheckpoint, Saved, Unpin
-from workers.policy.group import KEPT_RECORDS, Decision, EndRequest, Group, Stage, VerificationState
+from workers.policy.group import KEPT_RECORDS, Decision, Group, Stage
+from workers.policy.group_state import EndRequest, VerificationState
 from workers.policy.restart import decide_group
 from workers.policy.verification import VERDICT_S, begin_resume
 
@@ -62,9 +63,9 @@ def test_the_restored_and_the_held_step(sketches: list[SketchHeader], changes: d
 @pytest.mark.parametrize(("step", "is_known", "is_free"), [(None, True, True), (40, False, True), (40, True, False), (41, False, False)])
 def test_an_error_that_the_repeat_may_have_caused_costs_no_budget(step: int | None, is_known: bool, is_free: bool) -> None:
     seen = ranks_seen(rank(0), replace(RAISED, step=step))
-    failures = decide_group(group(Stage.TRAINING), seen, NOW).group.failures if is_known else ()
+    failures = decide_group(group(Stage.TRAINING), seen, NOW).group.history.failures if is_known else ()
     decision = decide_group(group(Stage.TRAINING, restore=REPEAT, failures=failures), seen, NOW)
-    assert (decision.reason == "RepeatAbandoned", decision.group.outcome is None) == (is_free, is_free)
+    assert (decision.reason == "RepeatAbandoned", decision.group.result.outcome is None) == (is_free, is_free)
 
 
 def judge(*answers: tuple[Verification, int | None] | None, trained_s: float = 1.0) -> Decision:
@@ -91,13 +92,13 @@ RELEASE, SAVE = (Unpin((40,)),), (SaveCheckpoint(GENERATION, 40),)
 )
 def test_the_verdict_of_all_ranks(answers: list[Any], verification: Verification | None, detail: str, actions: tuple[Any, ...]) -> None:
     decision = judge(*answers)
-    (incident,) = decision.group.incidents
+    (incident,) = decision.group.history.incidents
     assert (incident.verification, incident.verification_detail, decision.actions) == (verification, detail, actions)
 
 
 def test_ranks_that_never_answer_do_not_block_checkpoints() -> None:
     decision = judge(None, None, trained_s=VERDICT_S + 1)
-    assert (decision.group.incidents[0].verification, decision.actions) == (UNVERIFIED, RELEASE)
+    assert (decision.group.history.incidents[0].verification, decision.actions) == (UNVERIFIED, RELEASE)
 
 
 @pytest.mark.parametrize(
@@ -114,14 +115,14 @@ def test_a_job_succeeds_only_with_its_newest_state(step: int | None, verdict: Ve
     seen = ranks_seen(*(rank(i, step=step, first_step_at=step and NOW, exit_code=0, ended_at=NOW) for i in (0, 1)))
     decision = decide_group(group(Stage.TRAINING, restore=replace(REPEAT, step=30), verification=judged(verdict)), seen, NOW)
     assert (decision.reason == "RepeatAbandoned") == restarts
-    assert any(event.reason == "WorkSkipped" for event in decision.group.events) == warns
+    assert any(event.reason == "WorkSkipped" for event in decision.group.log.events) == warns
 
 
 @pytest.mark.parametrize(("step", "restored_at", "warnings"), [(None, None, 0), (None, NOW, 1), (40, NOW, 0)])
 def test_a_kill_during_the_repeat_warns_once(step: int | None, restored_at: float | None, warnings: int) -> None:
     seen = ranks_seen(*(rank(i, step=step, restored_at=restored_at, signal=9, ended_at=NOW) for i in (0, 1)))
     stopping = decide_group(group(Stage.TRAINING, restore=REPEAT), seen, NOW).group
-    assert [event.reason for event in decide_group(stopping, seen, NOW).group.events].count("WorkSkipped") == warnings
+    assert [event.reason for event in decide_group(stopping, seen, NOW).group.log.events].count("WorkSkipped") == warnings
 
 
 @pytest.mark.parametrize(("verdict", "source"), [(DIFFERS, Source.STORAGE), (None, Source.STORAGE), (EXACT, Source.MEMORY)])
@@ -151,4 +152,4 @@ def test_a_suspend_frees_the_slot_of_the_kept_step_once_that_is_saved(saved: int
 def test_the_kept_step_outlives_its_record() -> None:
     results = tuple(Saved(committed(step)) for step in range(40, 41 + KEPT_RECORDS))
     after = decide_group(judge((DIFFERS, 40), None).group, ranks_seen(rank(0), rank(1), results=results), NOW).group
-    assert (after.kept_step, after.step_to_keep) == (40, None)
+    assert (after.stored.kept_step, after.step_to_keep) == (40, None)

@@ -84,7 +84,7 @@ class Job:
         return [self.group.actors[index].agent for index in self.group.coordinator.group.spec.lineup if index in self.group.actors]
 
     def events(self, reason: EventReason) -> str:
-        return "\n".join(event.message for event in self.group.coordinator.group.events if event.reason == reason)
+        return "\n".join(event.message for event in self.group.coordinator.group.log.events if event.reason == reason)
 
     async def train(self) -> None:
         """Finish one more step, and wait until it is safe."""
@@ -105,7 +105,7 @@ class Job:
     async def lose(self, *positions: int, replaced: bool = True) -> tuple[Source, int | None]:
         """Lose nodes at once. Return the newest state that the ranks get."""
         coordinator = self.group.coordinator
-        generation, lineup = coordinator.group.generation, coordinator.group.spec.nodes
+        generation, lineup = coordinator.group.generation.number, coordinator.group.spec.nodes
         await self.group.lose_nodes(*(lineup[at] for at in positions))
         if replaced:
             await self.group.until(lambda: len(coordinator.group.roster.lost) == len(positions))  # or it would give the new nodes back
@@ -137,8 +137,8 @@ def run(folder: Path, patch: pytest.MonkeyPatch, script: str, nodes: int, story:
             await job.train()
             await job.train()
             await story(job)
-            assert group.coordinator.group.checkpoints == () or group.coordinator.group.stage is Stage.ENDED
-            assert all(incident.cause != "exception" for incident in group.coordinator.group.incidents)
+            assert group.coordinator.group.stored.checkpoints == () or group.coordinator.group.stage is Stage.ENDED
+            assert all(incident.cause != "exception" for incident in group.coordinator.group.history.incidents)
 
     asyncio.run(main())
 
@@ -150,7 +150,7 @@ def test_lost_nodes_come_back_one_after_the_other(tmp_path: Path, monkeypatch: p
     async def story(job: Job) -> None:
         assert await job.lose(0) == (Source.PEER, 2)
         await job.safe()  # the new node protects the restored step
-        generation = job.group.coordinator.group.generation
+        generation = job.group.coordinator.group.generation.number
         await job.group.kill_agent(job.agents[0].context.index)
         assert await job.restored(generation) == (Source.MEMORY, 2)
         assert await job.lose(1) == (Source.PEER, 2)
@@ -168,8 +168,8 @@ def test_survivors_save_the_share_of_a_lost_node(tmp_path: Path, monkeypatch: py
         if suspended:
             await coordinator.end(0.0, True, 1)
         await job.group.until(lambda: coordinator.group.stage is Stage.ENDED, WAIT_S)
-        assert coordinator.group.unsaved is None
-        (saved,) = coordinator.group.checkpoints
+        assert coordinator.group.result.unsaved is None
+        (saved,) = coordinator.group.stored.checkpoints
         assert (saved.step, verify(saved.url)) == (2, None)
         for rank in range(3):
             (weights,) = (array for array in load_file(f"{saved.url}/{rank_file(rank)}").values() if array.size == 2_500_000)
@@ -191,7 +191,7 @@ def test_four_nodes_survive_one_loss_after_the_other_but_not_two_at_once(tmp_pat
             state = next(header.end for *_, header in headers(agent.context.shm, agent.context.training_ranks))
             assert sum(path.stat().st_blocks * 512 for path in agent.context.shm.rglob("*") if path.is_file()) < 3 * state
 
-        generation, damaged = job.group.coordinator.group.generation, job.agents[1]
+        generation, damaged = job.group.coordinator.group.generation.number, job.agents[1]
         flip(next(path for *_, path, header in headers(damaged.context.shm, [1]) if header.step == job.step), 10**7)
         os.kill(damaged.ranks.pids()[1], signal.SIGKILL)
         assert await job.restored(generation) == (Source.PEER, 3)
@@ -210,7 +210,7 @@ def test_two_nodes_behind_broken_links_are_left_to_the_next_attempt(tmp_path: Pa
         coordinator = job.group.coordinator
         await job.group.lose_nodes(*coordinator.group.spec.nodes[1:])
         await job.group.until(lambda: coordinator.group.stage is Stage.ENDED, WAIT_S)
-        assert "a new attempt waits for them" in coordinator.group.message
+        assert "a new attempt waits for them" in coordinator.group.result.message
 
     run(tmp_path, monkeypatch, PLAIN, 3, story)
 
