@@ -236,7 +236,7 @@ def _warn_if_open(listener: socket.socket) -> None:
     if not ip_address(place).is_loopback:
         warning = (
             f"the server listens on {place} without TLS, so anyone in this network can read the token. Set tls_certificate, or listen on "
-            "127.0.0.1 behind a proxy with TLS: see docs/how-to/proxy.md"
+            "127.0.0.1 behind a proxy with TLS: see docs/how-to/security.md"
         )
         log.warning(warning)
         print(f"warning: {warning}", file=sys.stderr, flush=True)

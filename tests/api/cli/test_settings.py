@@ -132,7 +132,7 @@ def test_a_server_that_other_machines_can_reach_warns(tmp_path: Path) -> None:
     start = [sys.executable, "-m", "keepstep.cli.main", "api", "--host", "0.0.0.0", "--port", "0", "--state-dir", str(tmp_path)]
     said = subprocess.run(start, capture_output=True, text=True, check=False).stderr
     assert "needs PostgreSQL" in said  # so the start stops there
-    assert "see docs/how-to/proxy.md" in said
+    assert "see docs/how-to/security.md" in said
     assert "without TLS" in (tmp_path / "server.log").read_text()
 
 

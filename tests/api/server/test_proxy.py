@@ -20,7 +20,7 @@ from tests.api.conftest import TOKEN, Running
 
 NGINX = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
 HOST = "127.0.0.2"  # for 127.0.0.1 the client reads no certificates from the environment
-GUIDE = Path(__file__).parents[3] / "docs" / "how-to/proxy.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "how-to/security.md"
 AROUND = "{user} daemon off; pid nginx.pid; error_log stderr; events {{}} http {{ access_log off; {temporary} {server} }}"
 TEMPORARY = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
 
