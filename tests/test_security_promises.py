@@ -154,7 +154,7 @@ PROMISES = {
     "Your files, from links in code that you submit": [
         "api/client/test_packing.py::test_a_link_that_leaves_the_folder_needs_consent",
     ],
-    "Health checks and admins, from users and strangers who hold connections or threads": [
+    "Health checks and admins, from users and untrusted peers who hold connections or threads": [
         "api/people/test_user_limits.py::test_health_checks_and_admins_get_into_a_full_server",
         "api/people/test_user_limits.py::test_admins_do_not_wait_for_the_threads_of_users",
         "api/server/test_tls.py::test_the_oldest_unfinished_handshakes_give_way",

@@ -124,5 +124,5 @@ def test_urls_that_reach_into_the_server_are_refused_and_not_quoted(url: str) ->
 
 
 def test_the_guide_lists_every_event() -> None:
-    table = (Path(__file__).parents[3] / "docs/how-to/notices.md").read_text().split("| event | when |")[1].split("\n\n")[0]
+    table = (Path(__file__).parents[3] / "docs/how-to/notifications.md").read_text().split("| event | when |")[1].split("\n\n")[0]
     assert set(re.findall(r"`(\w+)`", table)) == set(NoticeEvent)
