@@ -16,8 +16,7 @@ from typer.main import get_command
 
 from api.server.app import create_app
 from api.server.docs import described
-from keepstep.cli.main import add_server_commands, app
-from keepstep.cli.sections import SECTIONS
+from keepstep.cli.main import SECTIONS, add_server_commands, app
 from keepstep.patches import list_patches
 from keepstep.reasons import WARNINGS, Affects, EventReason, Reason
 from orchestrator.core.spec import JobSpec

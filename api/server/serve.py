@@ -30,9 +30,8 @@ from api import server_record
 from api.joining.gate import JoinGate
 from api.server import connections, port_guard
 from api.server.app import create_app
-from api.server.own_certificate import with_own_certificate
 from api.server.single_sign_on import Provider
-from api.server.tls import TlsConnection
+from api.server.tls import TlsConnection, with_own_certificate
 from keepstep.client.answers import Invitation
 from keepstep.client.errors import SettingsError
 from orchestrator import bootstrap

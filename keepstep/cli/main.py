@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import atexit
 import gc
+import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from copy import copy
+from difflib import get_close_matches
 from functools import cache
 from itertools import takewhile
 from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand, TyperGroup, TyperOption
 
 from keepstep.cli import terminal
 from keepstep.cli.commands import (
@@ -38,9 +41,92 @@ from keepstep.cli.commands import (
     uploads,
     watch,
 )
-from keepstep.cli.program_arguments import ProgramCommand
-from keepstep.cli.sections import SectionedGroup
 from keepstep.client.errors import BadInput, ClientError, StillRunning
+
+SECTIONS = {
+    "Jobs": ("run", "submit", "plan", "ls", "wait", "cancel", "suspend", "resume", "set", "retry", "delete", "open"),
+    "Decide with numbers": ("study", "report", "usage"),
+    "Look inside a job": ("get", "logs", "events", "incidents", "checkpoints", "metrics", "profile", "stacks", "exec", "drill"),
+    "Data and results": ("upload", "files", "download"),
+    "Nodes": ("node", "join", "top", "record"),
+    "Team": ("login", "logout", "project", "user", "token", "target", "audit"),
+    "Server": ("up", "down", "demo", "doctor", "api", "reconciler", "db"),
+}
+
+
+class ProgramCommand(TyperCommand):
+    """A command whose last argument is a program with its arguments."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        options = [param for param in self.params if isinstance(param, TyperOption)]
+        takes_value = {name: not option.is_flag for option in options for name in option.opts}
+        takes_value["--help"] = False  # but not -h, because of `df -h`
+        leading_arguments = len(self.params) - len(options) - 1
+        words, taken = insert_separator(args, takes_value, leading_arguments)
+        if taken:
+            show.remark(f"warning: KeepStep takes {', '.join(taken)} for itself. To pass options to your program, put `--` before it")
+        return super().parse_args(ctx, words)
+
+
+def insert_separator(words: list[str], takes_value: Mapping[str, bool], leading_arguments: int) -> tuple[list[str], list[str]]:
+    """Return ``words`` with `--` before the program if it has options, and the options that we take although they follow it.
+
+    ``takes_value``: our options by name. ``leading_arguments``: how many come before the program, such as JOB.
+    Raises BadInput if our options are mixed with the program's words, because a script may have its own `--gpus` or `-d`.
+    """
+    argument_positions: list[int] = []
+    later_options: list[str] = []
+    has_later_argument = False
+    remaining = enumerate(words)
+    for position, word in remaining:
+        if word == "--":
+            break
+        if word == "-" or not word.startswith("-"):
+            argument_positions.append(position)
+            has_later_argument = bool(later_options)
+        elif len(argument_positions) > leading_arguments:
+            later_options.append(word.partition("=")[0])
+        if takes_value.get(word):
+            next(remaining, None)
+    ours = [name for name in later_options if name in takes_value]
+    if ours == later_options and not has_later_argument:
+        return words, ours
+    start = argument_positions[leading_arguments]
+    if ours:
+        raise BadInput(f"{ours[0]}: could be for KeepStep or for your program. Put KeepStep's options first, then `-- {words[start]} ...`")
+    return [*words[:start], "--", *words[start:]], []
+
+
+def suggest_command(word: str, summaries: Mapping[str, str]) -> str | None:
+    """Return the command that ``word`` misspells, or else the first one whose summary has that word."""
+    same_initial = [name for name in summaries if name[:1] == word[:1]]  # `export` is not a typo of `report`
+    misspelled = get_close_matches(word, same_initial, n=1, cutoff=0.75)
+    described = [name for name, summary in summaries.items() if word in re.findall(r"\w+", summary.lower())]
+    return next(iter(misspelled + described), None)
+
+
+class SectionedGroup(TyperGroup):
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Find the command, or fail with at most one suggestion."""
+        word = args[0]
+        if word in self.commands or word.startswith("-"):
+            return super().resolve_command(ctx, args)
+        visible = [name for names in SECTIONS.values() for name in names if name in self.commands]
+        summaries = {name: self.commands[name].get_short_help_str(limit=200) for name in visible}
+        name = suggest_command(word.lower(), summaries)
+        advice = f"Did you mean `keepstep {name}`? {summaries[name]}" if name else "To list all commands, run `keepstep --help`"
+        return ctx.fail(f"No such command {word!r}. {advice}")
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """Write one list per section, without the commands that are not installed."""
+        width = max(map(len, self.commands))
+        limit = formatter.width - width - 4  # the indent and the gap between the columns
+        for title, names in SECTIONS.items():
+            rows = [(name.ljust(width), self.commands[name].get_short_help_str(limit)) for name in names if name in self.commands]
+            if rows:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
+
 
 HELP = """Run training jobs on a cluster, and keep them going when processes, GPUs and nodes fail.
 
@@ -70,6 +156,7 @@ COMMANDS: list[Callable[..., None]] = [
 ]  # fmt: skip
 HIDDEN_ALIASES: list[Callable[..., None]] = [costs.ledger, watch.attempts, watch.ranks, nodes.nodes]  # their names in release 0.2
 SERVER_COMMANDS = ("up", "down", "api", "reconciler", "join", "head", "worker", "doctor", "record", "demo", "db")
+
 for command in COMMANDS:
     app.command(command.__name__)(command)
 for command in HIDDEN_ALIASES:

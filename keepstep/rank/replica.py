@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import time
+from collections.abc import Sequence
 from typing import Any
 
 from keepstep.frameworks.base import Adapter
@@ -13,11 +14,15 @@ from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.replicas import EARLY_STEPS, ArrayDigests, Occasion, ReplicaDigest, digest_bytes, publish_digest
-from keepstep.snapshot.digests import digest_arrays
+from keepstep.snapshot.copying import host_bytes
 from keepstep.snapshot.elastic import same
+from keepstep.snapshot.fingerprint import fingerprints
 from keepstep.snapshot.own_state import OwnState
-from keepstep.snapshot.tree import CAPTURE_ERRORS, flatten
+from keepstep.snapshot.tree import CAPTURE_ERRORS, flatten, is_torch, spec_of
 from keepstep.stages.stage import Stage
+
+FREED = "the array's memory was freed"
+
 
 OTHER_VALUES = "the values beside the arrays, such as the learning rate"
 _UNREADABLE = (*CAPTURE_ERRORS, PatchMismatch, RuntimeError, OSError)  # a comparison never ends training; the next snapshot reports these
@@ -107,3 +112,27 @@ class Replica:
         """Scripts like to copy averaged weights into the model of rank 0 alone. They use ``.data``, whose changes torch does not count."""
         weights = self._stage.weights
         return weights.changed_since_step() or not same(self._values, weights.copy_values())
+
+
+def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], int]:
+    """Return (a digest by path, how many were taken on a device). Raises StateError for an array that no snapshot can hold."""
+    filled = [(path, array) for path, array in leaves if spec_of(path, array).size]
+    on_devices = {index: array for index, (_, array) in enumerate(filled) if is_torch(array) and not array.is_cpu}
+    found = fingerprints(on_devices) if on_devices else {}
+    digests = {}
+    for index, (path, array) in enumerate(filled):
+        digests[path] = digest_bytes(repr(found[index]).encode()) if index in found else _digest_on_host(array)
+    return digests, len(found)
+
+
+def _digest_on_host(array: Any) -> int:
+    import numpy as np
+
+    if is_torch(array) and not array.untyped_storage().nbytes():  # a view with an offset still has an address
+        raise ValueError(FREED)
+    if is_torch(array) and (data := host_bytes(array)):
+        return digest_bytes(data)
+    dense = array.detach().cpu().resolve_neg().contiguous() if is_torch(array) else np.ascontiguousarray(array)
+    if not (data := host_bytes(dense)):
+        raise ValueError(FREED)
+    return digest_bytes(data)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from types import MethodType
 from typing import Any, Protocol
@@ -20,12 +20,17 @@ from keepstep.rank.reporter import Reporter
 from keepstep.rank.user_code import find_calls
 from keepstep.reasons import EventReason
 from keepstep.snapshot.own_state import OwnState
-from keepstep.snapshot.structure import CHANGED, differences
 from keepstep.stages.saved import HYPERPARAMETERS, SOURCE_FOLDERS, SavedStage
 from keepstep.stages.sequence import Stages
 from keepstep.stages.weights_watch import WeightsWatch
 from keepstep.stages.window_watch import WindowWatch
 from keepstep.unsaved.watch import Watch
+
+CHANGED = (
+    "The state has changed since run.restore: {found}. A restart from step {step} or later will fail unless the script makes the same "
+    "changes before run.restore. After keepstep.start(), `run.steps` tells which step will be restored"
+)
+
 
 OPEN_WINDOW = "open_window"  # name of the attached state
 WINDOW_LOST = (
@@ -277,3 +282,19 @@ class Stage:
         self._framework.begin(self.parts)
         self.settings.follow(self.parts)
         self._structure = self._framework.structure(self.parts)
+
+
+def differences(before: Mapping[str, Mapping[str, Any]], now: Mapping[str, Mapping[str, Any]]) -> list[str]:
+    """Describe each part that gained, lost or resized items. A size of None means not known yet."""
+    found = []
+    for part, new in now.items():
+        old = before.get(part, {})
+        resized = [key for key in new if key in old and old[key] is not None and old[key] != new[key]]
+        for verb, keys in (("gained", [k for k in new if k not in old]), ("lost", [k for k in old if k not in new]), ("resized", resized)):
+            if keys:
+                found.append(f"{part} {verb} {_some(keys)}")
+    return found
+
+
+def _some(keys: Sequence[str]) -> str:
+    return keys[0] if len(keys) == 1 else f"{keys[0]} and {len(keys) - 1} more"

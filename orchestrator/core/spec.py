@@ -7,17 +7,18 @@ it accepts; a dumped spec validates to an equal one, except for the values of se
 from __future__ import annotations
 
 import re
+from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import Field, SecretStr, StringConstraints, ValidationInfo, field_validator, model_validator
+from pydantic import AfterValidator, Field, SecretStr, StringConstraints, ValidationInfo, field_validator, model_validator
 
 from keepstep.accelerators.confinement import confinement_caveat
 from keepstep.client.commands import add_arguments
 from keepstep.client.exposed_secrets import exposed
+from keepstep.client.file_paths import is_plain_path
 from keepstep.frameworks.registry import BASES, FRAMEWORKS, one_of, sharing_caveat, strategy_of
 from keepstep.launcher.translation import BadCommand, parse_launch
 from orchestrator.core.spec_inputs import InputName, Source
-from orchestrator.core.spec_outputs import OutputName, OutputPath
 from orchestrator.core.spec_runtime import Runtime
 from orchestrator.core.spec_sections import Checkpoint, Hidden, Resources, Restart, Roles, Section, StartFrom, Success, Timeouts, Trial
 from orchestrator.core.spec_sets import After, Study, Sweep
@@ -40,6 +41,18 @@ from workers.contract.names import JOB
 JOB_ID = re.compile(JOB)
 MAX_SECRETS_BYTES = 16 * 1024  # so that they always fit into the message that starts a rank
 STRATEGIES = [strategy for row in BASES.values() for strategy in row.strategies]
+
+
+def _inside_working_dir(path: str) -> str:
+    plain = str(PurePosixPath(path))
+    if not is_plain_path(plain):
+        raise refuse("must be a file or a folder inside the working directory, such as out/model")
+    return plain
+
+
+OutputName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9][A-Za-z0-9_-]*$", max_length=63)]  # no dot: NAME.json is the manifest
+OutputPath = Annotated[str, StringConstraints(max_length=1000), AfterValidator(_inside_working_dir)]
+
 if TYPE_CHECKING:
     Framework = str
     Strategy = str

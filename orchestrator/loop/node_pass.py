@@ -15,6 +15,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Any
 
+from orchestrator.core.ledger.idle import Capacity, Hours, Labels, count_gpus, extended
 from orchestrator.core.model import Node, World
 from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
 from orchestrator.core.nodes.records import DAY, NodeRecord, PendingCheck, PendingClear
@@ -24,11 +25,13 @@ from orchestrator.core.nodes.waiting import apply_cordons
 from orchestrator.core.states import AttemptState
 from orchestrator.errors import Unavailable
 from orchestrator.jobs.event_log import log_node_events
-from orchestrator.loop.capacity_meter import CapacityMeter
 from orchestrator.loop.usage_meter import UsageMeter
 from orchestrator.ports import Clock, Monitors, NodeStore, StorageProofs
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
 from workers.system.background import start_thread
+
+LOOK_S, SAVE_S = 1.0, 60.0
+
 
 _log = logging.getLogger(__name__)
 REPORTS_S = 0.5  # passes that follow each other faster reuse the monitors' reports
@@ -161,3 +164,29 @@ class NodePass:
 
 def _is_load(request: Request) -> bool:
     return isinstance(request, PendingCheck) and request.level is CheckLevel.LOAD
+
+
+class CapacityMeter:
+    """Records how many GPUs the cluster has, and how many of them no job holds.
+
+    Collects in memory, and saves every ``SAVE_S``. What a server had not saved when it stopped
+    is unknown time."""
+
+    def __init__(self, store: NodeStore) -> None:
+        self._store = store
+        self._fence: int | None = None
+        self._gpus: dict[Labels, Capacity] = {}
+        self._unsaved: Hours = {}
+        self._looked_at = self._saved_at = 0.0
+
+    def look(self, world: World, fence: int, now: float) -> None:
+        """Raises LeaseLost, Unavailable."""
+        if fence != self._fence:  # another server may have recorded the time since the last look
+            self._fence, self._gpus, self._saved_at = fence, {}, now
+        elif abs(now - self._looked_at) < LOOK_S:
+            return
+        self._unsaved = extended(self._unsaved, self._gpus, self._looked_at, now)
+        self._gpus, self._looked_at = count_gpus(world.nodes or (), world.attempts.values()), now
+        if self._unsaved and abs(now - self._saved_at) >= SAVE_S:
+            hours, self._unsaved, self._saved_at = self._unsaved, {}, now  # no second try: a write that failed may have been committed
+            self._store.add_capacity(hours, fence)

@@ -12,7 +12,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 from orchestrator.core.actions import JobStep, Plan
@@ -23,11 +23,11 @@ from orchestrator.core.plan import plan
 from orchestrator.core.report_validation import refuse_report
 from orchestrator.core.resting import RestingJobs
 from orchestrator.core.scheduling.contenders import Rules
+from orchestrator.core.scheduling.demand import Demand
 from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import Conflict, LeaseLost, Unavailable
 from orchestrator.jobs.event_log import log_events
 from orchestrator.jobs.secrets import JobSecrets
-from orchestrator.loop.autoscaling import Autoscaling
 from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.executor import Executor, Submit, WithUser
 from orchestrator.loop.leadership import Leadership
@@ -37,6 +37,9 @@ from orchestrator.loop.warm_up_pass import WarmUpPass
 from orchestrator.ports import Clock, Groups, Nodes, Store
 
 _log = logging.getLogger(__name__)
+EVERY_S = 5.0  # between two requests; the autoscaler looks this often
+REPEAT_S = 60.0  # a restarted Ray has forgotten the request
+
 
 # Pauses between passes
 SOON_S = 0.02  # a job changed its state
@@ -279,3 +282,29 @@ def _pause(decided: Plan, world: World, now: float) -> float:
     waiting = any(job.state is JobState.PENDING for job in world.jobs)
     pause = min(pause, SETTLED_S) if waiting else pause
     return pause if decided.look_again_at is None else max(SOON_S, min(pause, decided.look_again_at - now))
+
+
+class Autoscaling:
+    """Passes the demand of waiting jobs on to the autoscaler, without blocking the loop."""
+
+    def __init__(self, nodes: Nodes, submit: Submit) -> None:
+        self._nodes, self._submit = nodes, submit
+        self._known: Demand | None = None  # None: an earlier server may have left a request
+        self._asked_at = 0.0
+        self._call: Future[bool] | None = None
+
+    def ask_for(self, demand: Demand, now: float) -> None:
+        waited_s = abs(now - self._asked_at)
+        is_due = waited_s >= EVERY_S and (demand != self._known or (bool(demand) and waited_s >= REPEAT_S))
+        if is_due and (self._call is None or self._call.done()):
+            self._asked_at, self._call = now, self._submit(lambda: self._send(demand))
+
+    def _send(self, demand: Demand) -> bool:
+        self._known = None
+        try:
+            self._nodes.ask_for(demand)
+        except Exception as error:
+            _log.warning("the autoscaler did not get the demand; trying again: %s", error, exc_info=not isinstance(error, Unavailable))
+            return False
+        self._known = demand
+        return True

@@ -13,7 +13,7 @@ from keepstep.launcher.started_device import started_device
 from tests.accelerators.devices import SIMULATED
 from tests.accelerators.forks import TRAINS, add_plugin, run_job, warm_launcher
 from workers.contract.health import Usage
-from workers.health import warming
+from workers.health import monitor
 
 pytestmark = pytest.mark.slow
 
@@ -81,12 +81,12 @@ def test_a_job_does_not_get_the_warm_launchers_number_of_gpus(tmp_path: Path, si
 def test_an_unusable_warm_launcher_is_not_started_again(tmp_path: Path, site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     starts = tmp_path / "starts"
     (site / "sitecustomize.py").write_text(f"{STARTED_JAX}\nif 'warm' in sys.orig_argv: open({str(starts)!r}, 'a').write('.')")
-    monkeypatch.setattr(warming, "SHM", tmp_path)
-    monkeypatch.setattr(warming, "cgroup_percent", float)
+    monkeypatch.setattr(monitor, "SHM", tmp_path)
+    monkeypatch.setattr(monitor, "cgroup_percent", float)
     with warm_launcher(tmp_path, "plain") as warm:
         for _ in range(2):
             assert "a plugin or site hook starts JAX's devices" in run_job(tmp_path, "", warm, "plain")[1]
         assert starts.read_text() == "."
         os.rename(warm.home, warm.home.with_name("jax"))  # a monitor starts only real frameworks
-        warming.Warming(warm.home.parent, ["jax"]).tend(Usage(cpu_percent=1, memory_percent=10))
+        monitor.Warming(warm.home.parent, ["jax"]).tend(Usage(cpu_percent=1, memory_percent=10))
         assert starts.read_text() == "."

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import json
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import numpy as np
 import xxhash
 
 from keepstep.protocol.replicas import read_digests
@@ -40,16 +41,21 @@ from keepstep.snapshot.format import (
 )
 from keepstep.snapshot.layout import partition, specs_from_json
 from keepstep.snapshot.slots import Part
-from keepstep.snapshot.tree import LeafSpec, StateError
+from keepstep.snapshot.tree import LeafSpec, StateError, safetensors_type
 from keepstep.stages.saved import REPLICA, STAGES
 from workers.checkpoint.catalog import record_of
 from workers.checkpoint.frozen_files import FrozenFiles
-from workers.checkpoint.nan_check import is_ruined, nan_bytes
 from workers.checkpoint.owner import FolderOwner, check
 from workers.checkpoint.pinned import PIECE_BYTES, PinnedPart, UnusableSnapshot, open_pinned
 from workers.checkpoint.storage import LocalFolder, RemoteFolder, open_folder
 from workers.contract.messages import CheckpointRecord
 from workers.system.background import start_thread
+
+SAMPLE_BYTES = 16_384  # of each array; an update with NaN gradients fills whole arrays
+RUINED_SHARE = 0.1  # of all bytes; smaller arrays may use NaN for "no value yet"
+# Element type -> bytes, and the bits of infinity. Without the sign, all larger patterns are NaN.
+_INFINITY = {"F64": (8, 0x7FF << 52), "F32": (4, 0xFF << 23), "F16": (2, 0x1F << 10), "BF16": (2, 0xFF << 7)}
+
 
 MOST_SHARED_FILES = 64  # every node of a restart opens all of them
 MOST_THREADS = 8  # files that a node writes at once
@@ -297,3 +303,22 @@ class _Bytes:
                 digest.update(chunk)
                 size += len(chunk)
         return self.entry(frozen_file(digest.hexdigest(), xxhash.xxh3_64_hexdigest(self._index)), size, digest.hexdigest(), node_index)
+
+
+def nan_bytes(specs: Iterable[LeafSpec], arrays: Mapping[str, memoryview]) -> int:
+    """Return the total size in bytes of the arrays that have a NaN near their start."""
+    floats = ((spec, _INFINITY.get(safetensors_type(spec) or "")) for spec in specs)
+    return sum(spec.size for spec, bits in floats if bits and _has_nan(arrays[spec.path], *bits))
+
+
+def _has_nan(data: memoryview, width: int, infinity: int) -> bool:
+    bits = np.frombuffer(data[:SAMPLE_BYTES], f"<u{width}")
+    return bool(((bits & ((1 << 8 * width - 1) - 1)) > infinity).any())
+
+
+def is_ruined(shares: Sequence[NodeShare]) -> bool:
+    """Return whether arrays with NaN make up a notable part of a checkpoint's current stage.
+
+    A retry must not continue from such a state. Metrics cannot prove that: one may be NaN or
+    infinite on purpose, and a script may raise an error before it reports a NaN loss."""
+    return sum(share.nan_bytes for share in shares) > RUINED_SHARE * sum(share.stage_bytes for share in shares)

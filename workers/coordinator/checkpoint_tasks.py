@@ -5,24 +5,26 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 
 from ray.exceptions import RayActorError
 
-from workers.checkpoint.catalog import catalog, remove
+from keepstep.snapshot.format import FileEntry
+from keepstep.snapshot.tree import StateError
+from workers.checkpoint.catalog import catalog, files_of, problem_of, remove, verify
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.frozen_files import remove_unneeded
 from workers.checkpoint.verification_files import list_kept_steps
-from workers.contract.agent_messages import Unfit
+from workers.contract.agent_messages import CheckpointProblem, Unfit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import SaveProgress
 from workers.contract.orders import (
     ReadArrayDigests,
     TryShare,
+    VerifyShare,
 )
 from workers.coordinator.checkpoint_commit import STALL_S, CallAll, Committer
 from workers.coordinator.checkpoint_listing import found_in
-from workers.coordinator.checkpoint_read_back import Reader, read_back
 from workers.policy.checkpoint_actions import (
     BytesRead,
     DifferenceNamed,
@@ -38,6 +40,11 @@ from workers.policy.checkpoint_actions import (
     TryRestore,
 )
 from workers.policy.replicas import name_arrays
+from workers.system.background import Calls
+
+MIN_BYTES_PER_S = 10e6  # slowest accepted speed of reading back, per node
+Reader = Callable[[VerifyShare], Awaitable[CheckpointProblem | None]]  # sends the order to one agent
+
 
 NAMING_S = 10.0
 RESTORE_TEST_S = 330.0  # for a restore test; agents give up sooner
@@ -154,3 +161,36 @@ class CheckpointTasks:
             raise
         self.start(ReadBack(newest.url, drilled=True))
         return f"step {newest.step}: {done}. The event StateUnusable follows when KeepStep notices. A restart uses the previous checkpoint"
+
+
+async def read_back(url: str, readers: Sequence[Reader], calls: Calls) -> CheckpointProblem | None:
+    """Verify a checkpoint in storage: each node reads back the files that it has written.
+
+    Return None if every byte was read and is correct, else the worst problem. ``readers``: the
+    lineup. Raises OSError.
+
+    The manifest decides what must be read, so every file counts once, whatever has happened to
+    the lineup since the commit. If a node does not answer, the coordinator reads its files."""
+    try:
+        files = await calls.make(files_of, url, limit_s=STALL_S)
+    except StateError as error:
+        return problem_of(error)
+    shares: dict[int, list[FileEntry]] = {}
+    for file in files:
+        shares.setdefault(file.node % len(readers), []).append(file)
+    asked = (_ask(readers[node], VerifyShare(url, tuple(share))) for node, share in shares.items())
+    answers = await asyncio.gather(*asked, return_exceptions=True)
+    if problems := [answer for answer in answers if isinstance(answer, CheckpointProblem)]:
+        return min(problems, key=lambda problem: problem.why is not Unfit.DAMAGED)
+    for share, answer in zip(shares.values(), answers, strict=True):
+        if answer is not None and (problem := await calls.make(verify, url, share, limit_s=_limit_s(share))):
+            return problem
+    return None
+
+
+async def _ask(reader: Reader, order: VerifyShare) -> CheckpointProblem | None:
+    return await asyncio.wait_for(reader(order), _limit_s(order.files))
+
+
+def _limit_s(files: Sequence[FileEntry]) -> float:
+    return STALL_S + sum(file.bytes for file in files) / MIN_BYTES_PER_S

@@ -13,7 +13,7 @@ from api.server.errors import ApiProblem, documented, invalid
 from api.server.streaming import EVENTS, Stream
 from keepstep.client import answers
 from orchestrator.adapters.storage import log_search
-from orchestrator.adapters.storage.preparation_logs import preparation_log
+from orchestrator.adapters.storage.logs import preparation_log
 from orchestrator.core.model import Job
 from orchestrator.core.spec_sections import MAX_WORLD_SIZE
 from orchestrator.use_cases import UseCases

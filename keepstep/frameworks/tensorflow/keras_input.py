@@ -11,9 +11,11 @@ import tensorflow as tf
 from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 
 from keepstep.data import Batches
-from keepstep.frameworks.tensorflow.dataset_graph import read_nodes
 from keepstep.patches.tensorflow import ARRAY_ORDER, STABLE_GRAPH
 from keepstep.snapshot.tree import StateError
+
+MAX_ARRAY_BYTES = 64 * 2**20  # the graph holds a copy of the pipeline's arrays
+
 
 # With these, a step would not train the batch at the saved position.
 _REFUSED = {"RepeatDataset": ".repeat()", "CacheDataset": ".cache()", "ShuffleDataset": ".shuffle()"}
@@ -142,3 +144,21 @@ class _GraphStep:
     def __call__(self, iterator: Any) -> Any:
         is_dataset = isinstance(iterator, (tf.data.Iterator, tf.distribute.DistributedIterator))  # not so in ``train_on_batch``
         return self._graph(iterator) if is_dataset else self._train(iterator)
+
+
+def read_nodes(dataset: Any, arrays: list[Any]) -> list[Any]:
+    """Return the operations of a dataset and its functions, or none if it is too large. ``arrays`` are its sources in memory."""
+    try:
+        if sum(map(_estimate_bytes, arrays)) > MAX_ARRAY_BYTES:
+            return []
+        variant = tf.data.experimental.to_variant(dataset)
+        policy = tf.data.experimental.ExternalStatePolicy.IGNORE.value
+        graph = tf.compat.v1.GraphDef.FromString(tf.raw_ops.DatasetToGraphV2(input_dataset=variant, external_state_policy=policy).numpy())
+    except Exception:  # a dataset without a graph can still train
+        return []
+    return [*graph.node, *(node for function in graph.library.function for node in function.node_def)]
+
+
+def _estimate_bytes(source: Any) -> int:
+    sample = tf.nest.flatten(list(source.take(1)), expand_composites=True)
+    return len(source) * sum(int(tf.strings.length(tf.io.serialize_tensor(tensor))) for tensor in sample)

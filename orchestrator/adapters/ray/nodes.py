@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import threading
 import time
 from dataclasses import replace
 from functools import lru_cache
@@ -11,7 +13,6 @@ import ray
 from ray._private.label_utils import validate_label_selector
 from ray._private.state import available_resources_per_node
 
-from orchestrator.adapters.ray.head_version import HeadVersion
 from orchestrator.adapters.ray.session import answer
 from orchestrator.core.model import Node, NodeState
 from orchestrator.core.node_labels import GPU_TYPE, RAY_GPU_TYPE
@@ -19,7 +20,13 @@ from orchestrator.core.nodes.names import name_of_raylet
 from orchestrator.core.resources import CPUS, GPUS, MEMORY, Need
 from orchestrator.core.scheduling.demand import Demand
 from orchestrator.ports import Clock
+from workers.contract.messages import SCHEMA
+from workers.system.node_tasks import start_on_node
 from workers.system.shutdown_notices import connected_notices
+
+FIRST_WAIT_S = 2.0  # so that the first pass does not start jobs that would fail
+AGAIN_S = 30.0  # an operator may replace the code without restarting Ray
+
 
 SHOW_LOST_S = 600.0
 _GIB = 1024**3
@@ -97,3 +104,36 @@ def _node(raw: dict[str, Any], free: dict[str, float]) -> Node:
         conditions=() if raw["Alive"] else (raw["DeathReasonMessage"] or "does not respond",),
         labels={name: value for name, value in raw["Labels"].items() if name != "ray.io/node-id"},
     )
+
+
+class HeadVersion:
+    """Finds out whether the head, where coordinators run, has an older KeepStep than we do.
+
+    Needs ``session.connect``. Until the head answers, it counts as new: an old one would still
+    refuse a job, and say why."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._schema: int | None = None
+        self._call: Any = None
+        self._asked_at: float | None = None
+
+    def is_old(self, head_id: str) -> bool:
+        with self._lock:
+            wait_s = FIRST_WAIT_S if self._asked_at is None else 0.0
+            if self._call is None and (self._schema or 0) < SCHEMA and (wait_s or time.monotonic() - (self._asked_at or 0.0) > AGAIN_S):
+                self._call, self._asked_at = _ask(head_id), time.monotonic()
+            if self._call is not None and ray.wait([self._call], timeout=wait_s)[0]:
+                with contextlib.suppress(ray.exceptions.RayError):
+                    self._schema = ray.get(self._call)
+                self._call = None
+            return self._schema is not None and self._schema < SCHEMA
+
+
+def _ask(node_id: str) -> Any:
+    def schema() -> int:  # nested, so that Ray sends its code: an old node cannot import it
+        from workers.contract import messages
+
+        return messages.SCHEMA
+
+    return start_on_node(node_id, schema)

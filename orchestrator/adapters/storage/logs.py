@@ -13,16 +13,21 @@ import io
 import os
 import re
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import IO, TypeVar
 
 from workers.checkpoint.storage import File, LocalFolder, RemoteFolder, open_folder
+from workers.contract.names import PREPARATION_LOGS
 from workers.logs.progress_bars import without_overwritten
 from workers.logs.remote import SMALL_PART_BYTES
 from workers.logs.times import SUFFIX, read_times
+
+MOST_FILES = 200  # the newest; each start of an agent writes one
+LARGEST_FILE = 2 << 20  # a job can put anything there
+
 
 ATTEMPT = re.compile(r"a(\d{1,9})")
 GENERATION = re.compile(r"g(\d{1,9})")
@@ -254,3 +259,13 @@ def _character_border(data: bytes, at: int) -> int:
         if at - back >= len(data) or data[at - back] & 0xC0 != 0x80:
             return at - back
     return at
+
+
+def preparation_log(storage_url: str) -> Generator[bytes]:
+    """Yield the logs of all nodes and attempts as UTF-8, oldest first. Raises OSError."""
+    folder = open_folder(storage_url).child(PREPARATION_LOGS)
+    names = sorted(file.name for file in folder.files() if file.name.endswith(".log"))
+    yield f"[keepstep: {len(names) - MOST_FILES} older logs are only in {folder.url}]\n".encode() if len(names) > MOST_FILES else b""
+    for name in names[-MOST_FILES:]:
+        with folder.open(name) as file:
+            yield file.read(LARGEST_FILE).decode(errors="replace").encode()

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.cli.program_arguments import insert_separator
+from keepstep.cli.main import insert_separator
 from keepstep.client import Client
 from orchestrator.core.states import JobState
 from tests.api.cli.calls import job_file, keepstep

@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from api.cli.commands.server import explain_join_obstacle
-from api.server.own_certificate import CERTIFICATE_FILE, KEY_FILE, with_own_certificate
+from api.server.tls import CERTIFICATE_FILE, KEY_FILE, with_own_certificate
 from keepstep.cli.main import app
 from keepstep.client.errors import SettingsError
 from keepstep.client.finding import find, store_login

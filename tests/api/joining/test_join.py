@@ -24,8 +24,8 @@ from api.joining.pinned_server import PinnedServer
 from api.joining.tokens import parse_token
 from api.server import connections, examples
 from api.server.app import create_app
-from api.server.own_certificate import with_own_certificate
 from api.server.serve import Server, _tls
+from api.server.tls import with_own_certificate
 from keepstep.client.errors import ApiError, SettingsError
 from orchestrator.adapters.ray.cluster_record import Cluster
 from orchestrator.adapters.ray.network_node import Machine

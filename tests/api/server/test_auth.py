@@ -12,7 +12,7 @@ import httpx
 import pytest
 from sqlalchemy import event
 
-from api.server import credentials, flood_log
+from api.server import credentials
 from api.server.auth import OPEN
 from orchestrator.adapters.db import write_probe
 from tests.api.conftest import TOKEN, Running
@@ -74,7 +74,7 @@ def test_a_flood_of_wrong_tokens_delays_only_its_senders_and_fills_no_log(
     trusted_proxy: None, server: Running, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(credentials, "REFUSE_S", 5.0)
-    monkeypatch.setattr(flood_log, "MINUTE_S", 5.0)
+    monkeypatch.setattr(credentials, "MINUTE_S", 5.0)
 
     def guess(number: int) -> int:
         headers = {"Authorization": f"Bearer guess-{number}", "X-Forwarded-For": f"10.0.0.{number % 8}"}

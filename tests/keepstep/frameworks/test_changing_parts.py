@@ -14,7 +14,7 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
 from keepstep.run import Run
-from keepstep.snapshot.structure import differences
+from keepstep.stages.stage import differences
 from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.warm import Warm

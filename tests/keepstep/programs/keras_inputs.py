@@ -14,7 +14,7 @@ import tensorflow as tf
 import keepstep.keras
 import keepstep.run
 from keepstep.data import Batches
-from keepstep.frameworks.tensorflow import dataset_graph
+from keepstep.frameworks.tensorflow import keras_input
 from keepstep.frameworks.tensorflow.adapter import TensorFlow
 from keepstep.frameworks.tensorflow.keras_input import FitInput
 from keepstep.frameworks.tensorflow.legacy_keras import PACKAGES
@@ -194,7 +194,7 @@ def test_common_random_orders_warn(seed, monkeypatch):
         mapped = ordered().cache().map(lambda x, y: tf.numpy_function(np.abs, [x], x.dtype), **parallel)
         for dataset in (mapped, interleaved(ordered, **parallel), interleaved(ordered, num_parallel_calls=2).with_options(options)):
             assert "deterministic=False" in risk(dataset) if deterministic is False else not risk(dataset)
-    monkeypatch.setattr(dataset_graph, "MAX_ARRAY_BYTES", X.nbytes)
+    monkeypatch.setattr(keras_input, "MAX_ARRAY_BYTES", X.nbytes)
     assert not risk(mapped)  # large arrays are not copied
 
 

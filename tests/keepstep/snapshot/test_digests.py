@@ -11,8 +11,8 @@ import torch
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.replicas import KEPT_DIGESTS, ReplicaDigest, publish_digest, read_digests
 from keepstep.protocol.verification import SketchFile, SketchHeader, write_sketch
+from keepstep.rank.replica import digest_arrays
 from keepstep.snapshot import fingerprint
-from keepstep.snapshot.digests import digest_arrays
 from keepstep.snapshot.writer import RankPosition, SnapshotWriter
 from keepstep.verification.sketch import Kind, Reading, pack_sample
 from workers.checkpoint.pinned import UnusableSnapshot

@@ -14,7 +14,7 @@ from orchestrator.core.model import NodeState, Wish, World
 from orchestrator.core.nodes.records import DAY
 from orchestrator.core.states import AttemptState
 from orchestrator.jobs.costs import Costs
-from orchestrator.loop.capacity_meter import CapacityMeter
+from orchestrator.loop.node_pass import CapacityMeter
 from tests.orchestrator import make
 from tests.simulation.clock import SimClock
 

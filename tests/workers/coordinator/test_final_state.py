@@ -12,7 +12,7 @@ from safetensors.numpy import load_file
 from keepstep.snapshot.tree import LeafSpec
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
-from workers.checkpoint.nan_check import nan_bytes
+from workers.checkpoint.writer import nan_bytes
 from workers.contract.messages import GroupReport, Outcome
 from workers.policy.group import Stage
 

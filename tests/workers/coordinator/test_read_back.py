@@ -13,7 +13,7 @@ from workers.checkpoint.catalog import verify
 from workers.checkpoint.writer import commit, write_share
 from workers.contract.agent_messages import CheckpointProblem, Unfit
 from workers.contract.orders import VerifyShare
-from workers.coordinator.checkpoint_read_back import read_back
+from workers.coordinator.checkpoint_tasks import read_back
 from workers.system.background import Calls
 
 FIRST, SECOND, THIRD = ["shared-0", "rank-0"], ["rank-1"], ["rank-2"]

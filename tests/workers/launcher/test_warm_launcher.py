@@ -24,7 +24,7 @@ from workers.agent.warm_inventory import trim_launchers
 from workers.agent.warm_launchers import WarmLauncher
 from workers.contract.health import Usage
 from workers.contract.secrets import Secrets
-from workers.health import warming
+from workers.health import monitor as warming
 from workers.system.processes import group_processes
 
 pytestmark = pytest.mark.slow

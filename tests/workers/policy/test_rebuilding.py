@@ -11,8 +11,7 @@ from keepstep.snapshot.neighbor import InboxAddress
 from tests.workers.make import NOW, group, held, look, spec, status
 from workers.contract.agent_messages import AgentStatus, Copy, FetchStatus, HeldParity, Rebuild, RestoreOrder
 from workers.policy.group import Stage
-from workers.policy.locating import plan_fetches, report_gone, without_storage
-from workers.policy.rebuilding import rebuilds
+from workers.policy.locating import plan_fetches, rebuilds, report_gone, without_storage
 
 PORTS = [InboxAddress("host", number, "token") for number in range(6)]
 A, B, C, D = PORTS[:4]
