@@ -25,6 +25,7 @@ from orchestrator.jobs.checkpoint_inventory import Inventory
 from orchestrator.jobs.costs import Costs
 from orchestrator.jobs.deletion import DeletionService
 from orchestrator.jobs.inputs import InputChecks
+from orchestrator.jobs.planning import JobPlanner
 from orchestrator.jobs.references import DataReferences
 from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.jobs.service import Service
@@ -32,6 +33,7 @@ from orchestrator.jobs.submission import SubmissionService
 from orchestrator.jobs.validation import SpecValidator
 from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.node_pass import NodePass
+from orchestrator.loop.observer import Observer
 from orchestrator.loop.reconciler import Reconciler
 from tests.simulation.audit import Audit
 from tests.simulation.checks import CheckedStore, Violation, check_labels, check_lost_steps, check_verdict
@@ -114,6 +116,8 @@ class Run:
             new_id=lambda: f"job-{next(ids):012d}",
         )
         self.deletion = DeletionService(self.service, references, self.store, self.clock, stored, lambda job: job.id)
+        observer = Observer(self.store, self.cluster, self.cluster, self.secrets, Rules(), self.clock, lambda job: job.id)
+        self.planner = JobPlanner(validator, observer, self.store, self.clock)
         self.wakes_at = [0.0, 0.0]  # of each server; until then it sleeps
         self.clocks = [JumpyClock(self.clock), JumpyClock(self.clock)]  # of the servers
         self.servers = [self.new_server(0), self.new_server(1)]
