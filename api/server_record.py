@@ -15,8 +15,8 @@ from pathlib import Path
 
 import psutil
 
+from keepstep.client.discovery import ServerRecord, record, started_at
 from keepstep.client.errors import SettingsError
-from keepstep.client.finding import ServerRecord, record, started_at
 from keepstep.protocol.node_files import write_whole
 from workers.system.private_files import lock_file
 

@@ -30,25 +30,25 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from api.server.serve import YOUNG_OBJECTS
 from orchestrator.adapters.db.engine import open_engine, writing
-from orchestrator.adapters.db.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import SqlLeases
 from orchestrator.adapters.db.rows import row
 from orchestrator.adapters.db.schema import upgrade
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, JOBS, MEMBERS
 from orchestrator.adapters.db.tables import PROJECTS as PROJECT_TABLE
 from orchestrator.bootstrap import assemble
-from orchestrator.core.claims import Turn
-from orchestrator.core.group_spec import roots
-from orchestrator.core.model import Attempt, Chain, GroupView, Job, Node, NodeState, Presence, World
+from orchestrator.core.lifecycle.group_spec import roots
+from orchestrator.core.model.claims import Turn
+from orchestrator.core.model.entities import Attempt, Chain, GroupView, Job, Node, NodeState, Presence, World
+from orchestrator.core.model.experiment_state import Member, SetState, Status
+from orchestrator.core.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
+from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.core.model.workloads import Rules
+from orchestrator.core.placement import queue
+from orchestrator.core.placement.unchanged_jobs import RestingJobs
 from orchestrator.core.plan import plan
-from orchestrator.core.projects import ANY_TYPE, DEFAULT_PROJECT, Project
-from orchestrator.core.resting import RestingJobs
-from orchestrator.core.scheduling import queue
-from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.scheduling.scheduler import schedule
-from orchestrator.core.sets.state import Member, SetState, Status
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import AttemptState, Desired, JobState
+from orchestrator.core.spec.job_spec import JobSpec
 from workers.contract.messages import GroupPhase, GroupReport, NodePlace, NodeReport
 
 T = TypeVar("T")

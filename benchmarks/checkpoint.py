@@ -32,8 +32,8 @@ from systems.system import end_in_order
 from torch.distributed import checkpoint as dcp
 from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
-from keepstep.snapshot.slots import read_header, slot_path
-from workers.checkpoint.pinned import PIECE_BYTES
+from keepstep.snapshot.formats.slots import read_header, slot_path
+from workers.checkpoint.pinned_snapshots import PIECE_BYTES
 from workers.checkpoint.writer import commit, write_share
 
 WARM_UP = 2  # rounds that do not count, until both slots have their memory

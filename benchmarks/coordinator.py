@@ -26,9 +26,9 @@ from unittest.mock import patch
 import ray
 from ray import cloudpickle
 
+from keepstep.protocol.peer_address import InboxAddress
 from keepstep.protocol.report import RankPhase, StepTimes
-from keepstep.snapshot.neighbor import InboxAddress
-from keepstep.snapshot.slots import StoredSnapshot
+from keepstep.snapshot.formats.slots import StoredSnapshot
 from workers.agent.coordinator_state import Kept
 from workers.contract.agent_messages import AgentStatus, FetchStatus, HeldParity
 from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Timeouts
@@ -37,8 +37,8 @@ from workers.contract.orders import FetchParts, Keep, LaunchRanks, OpenRendezvou
 from workers.contract.secrets import Secrets
 from workers.coordinator import actor, agents, checkpoint_listing
 from workers.coordinator.arguments import cut
-from workers.policy.actions import AllowRestore, StopRanks
-from workers.policy.saved_group import Found
+from workers.policy.model.actions import AllowRestore, StopRanks
+from workers.policy.model.saved_group import Found
 from workers.system import clock
 
 PER_NODE = 8

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import numpy as np
 
-from keepstep.snapshot.shards import sharded
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.shards import sharded
 from workers.checkpoint.writer import commit, write_share
 
 RANKS, COLUMNS = 2, 1024

@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 from states import WIDTH, State, snapshots_of
 
-from keepstep.snapshot.slots import unpin
+from keepstep.snapshot.formats.slots import unpin
 from workers.checkpoint.writer import commit, write_share
 
 ADAPTERS, ADAPTER_RANK = 28, 8

@@ -25,20 +25,21 @@ from unittest.mock import patch
 
 import numpy as np
 
-from keepstep.rank.restoring import resized
-from keepstep.snapshot.format import FOLDER, MANIFEST, NodeShare, folder_name, rank_file
-from keepstep.snapshot.neighbor import InboxAddress
-from keepstep.snapshot.pieces import SUMMARY, Elsewhere
-from keepstep.snapshot.reader import open_copies
-from keepstep.snapshot.saved_arrays import Reads, loaded
-from keepstep.snapshot.shards import SHARDED, Box, overlap, read_box, sharded
-from keepstep.snapshot.slots import NOTHING, OWN_ONLY, read_header, slot_path
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.rank.stages.restore import resized
+from keepstep.snapshot.formats.checkpoint_format import FOLDER, MANIFEST, NodeShare, folder_name, rank_file
+from keepstep.snapshot.formats.slots import NOTHING, OWN_ONLY, read_header, slot_path
+from keepstep.snapshot.reading.reader import open_copies
+from keepstep.snapshot.reading.remote_shards import SUMMARY, Elsewhere
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.saved_arrays import Reads, loaded
+from keepstep.state.shards import SHARDED, Box, overlap, read_box, sharded
 from workers.checkpoint.catalog import catalog
 from workers.checkpoint.writer import commit, write_share
-from workers.state import keeping
-from workers.state.inbox import Inbox
-from workers.state.port import Port
+from workers.replication import resize_shares
+from workers.replication.inbox import Inbox
+from workers.replication.peer_server import Port
 
 PER_NODE, BLOCKS = 8, 80
 WIDTH, KEYS, HIDDEN, WORDS = 8192, 1024, 28672, 128256
@@ -124,7 +125,7 @@ def keep_old_ranks(nodes: list[Path], rank: int, ranks: int) -> tuple[dict[int, 
         if old in real:
             SnapshotWriter(folder, RankPosition(old, ranks, 0, 1, 0), 0).write(1, {}, state_of(old, ranks), pin=False)
             begun = time.thread_time()
-            summaries[old] = keeping._summary(slot_path(folder, old, 0), read_header(slot_path(folder, old, 0)))
+            summaries[old] = resize_shares._summary(slot_path(folder, old, 0), read_header(slot_path(folder, old, 0)))
             spent += time.thread_time() - begun
         else:
             slot_path(folder, old, 0).write_bytes(replace(NOTHING, state=OWN_ONLY, rank=old, world_size=ranks, step=1).pack())
@@ -151,7 +152,7 @@ def restore(shm: Path, rank: int, ranks: int) -> int:
 
 
 def timed_resize(shm: Path, holders: list[InboxAddress], rank: int, ranks: int) -> dict[str, float]:
-    with closing(keeping.Relay(shm, holders, ranks)):
+    with closing(resize_shares.Relay(shm, holders, ranks)):
         begun = time.process_time()
         list(Elsewhere(shm, "old").ask([(0, *SUMMARY)]))
         collecting, begun = time.process_time() - begun, time.thread_time()
@@ -175,9 +176,9 @@ async def measure_resize(folder: Path, ranks: int) -> dict[str, float]:
     summaries, summary_s = keep_old_ranks(nodes, rank, ranks)
     ports = [Port("127.0.0.1", Inbox().receive) for _ in nodes]
     for port, shm in zip(ports, nodes, strict=True):
-        keeping.serve_pieces(port, shm)
+        resize_shares.serve_pieces(port, shm)
     serving = [asyncio.create_task(port.serve()) for port in ports]
-    with patch.object(keeping, "_summary", lambda _, header: summaries[header.rank]):
+    with patch.object(resize_shares, "_summary", lambda _, header: summaries[header.rank]):
         found = await asyncio.to_thread(timed_resize, nodes[rank * len(nodes) // ranks], [port.address for port in ports], rank, ranks)
     for task in serving:
         task.cancel()

@@ -17,7 +17,7 @@ from pathlib import Path
 from control_plane import Client
 from simulated import fill, serving, spec
 
-from keepstep.rank.metric_buffer import MetricBuffer
+from keepstep.rank.reporting.metric_buffer import MetricBuffer
 from workers.metrics.recorder import MetricRecorder
 
 NAMES = [f"metric_{number}" for number in range(10)]

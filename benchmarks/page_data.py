@@ -17,15 +17,15 @@ from orchestrator.adapters.db.engine import open_engine, writing
 from orchestrator.adapters.db.rows import row
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOBS, MEMBERS, NODES, PERIODS
-from orchestrator.core.ledger.periods import HOUR, Period, Share
-from orchestrator.core.model import Attempt, Checkpoint, Event, Job
+from orchestrator.core.model.entities import Attempt, Checkpoint, Event, Job
+from orchestrator.core.model.experiment_state import Member, SetState, Status
+from orchestrator.core.model.periods import HOUR, Period, Share
+from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
 from orchestrator.core.nodes.records import DAY
-from orchestrator.core.sets.state import Member, SetState, Status
-from orchestrator.core.sets.values import member_spec
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import AttemptState, JobState
-from orchestrator.jobs.submission import new_job_id
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.spec.sweep_values import member_spec
+from orchestrator.services.jobs.submission import new_job_id
 from workers.contract.health import Condition, ConditionStatus, GpuUsage, HealthAction, HealthReport, Severity, Usage
 from workers.contract.messages import FailureClass, FollowUp, Incident, Outcome
 from workers.contract.timesheet import TIMED_BUCKETS

@@ -13,10 +13,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from orchestrator.core.claims import Claim, Eviction, Remedy
-from orchestrator.core.node_labels import GPU_TYPE
-from orchestrator.core.resources import GPUS
-from orchestrator.core.scheduling.contenders import LEVELS_S, Holder, Request, Rules
+from orchestrator.core.model.claims import Claim, Eviction, Remedy
+from orchestrator.core.model.node_labels import GPU_TYPE
+from orchestrator.core.model.resources import GPUS
+from orchestrator.core.model.workloads import LEVELS_S, Holder, Request, Rules
 from orchestrator.core.scheduling.pool import NodeRoom, Pool
 from orchestrator.core.scheduling.scheduler import Obstacle, Schedule, schedule
 

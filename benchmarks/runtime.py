@@ -22,10 +22,10 @@ from systems.ray_train import RayTrain
 from systems.system import end_in_order
 from uv import find_uv_bin
 
-from orchestrator.core.group_spec import group_spec, roots
-from orchestrator.core.model import Attempt, Job
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.lifecycle.group_spec import group_spec, roots
+from orchestrator.core.model.entities import Attempt, Job
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.spec.job_spec import JobSpec
 from workers.preparation.cache import NodeCache
 from workers.preparation.context import Preparation
 from workers.preparation.node import prepare_node

@@ -24,11 +24,11 @@ import numpy as np
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from benchmarks.replay import Job, Replay
-from orchestrator.core.projects import ANY_TYPE, DEFAULT_PROJECT, Project
-from orchestrator.core.resources import need_per_node, room
-from orchestrator.core.scheduling.contenders import Request, Rules
+from orchestrator.core.model.projects import ANY_TYPE, DEFAULT_PROJECT, Project
+from orchestrator.core.model.resources import need_per_node, room
+from orchestrator.core.model.workloads import Request, Rules
 from orchestrator.core.scheduling.pool import NodeRoom
-from orchestrator.core.spec_sections import Resources
+from orchestrator.core.spec.sections import Resources
 
 NODE_GPUS = 8
 HOUR = 3600.0

@@ -22,21 +22,22 @@ from typing import Any
 import psutil
 from sqlalchemy import insert
 
-from api.server import connections, serve
+from api.http import connections
+from api.server import serve
 from api.server.app import create_app
 from keepstep.protocol.report import RankPhase
 from orchestrator.adapters.db.engine import open_engine, writing
-from orchestrator.adapters.db.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import SqlLeases
 from orchestrator.adapters.db.rows import row
 from orchestrator.adapters.db.schema import upgrade
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, EVENTS, JOBS, LABELS
 from orchestrator.bootstrap import assemble
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model import Attempt, Event, GroupView, Job, Node, NodeState, Presence
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import AttemptState, JobState
-from orchestrator.jobs.costs import Costs
+from orchestrator.core.model.entities import Attempt, Event, GroupView, Job, Node, NodeState, Presence
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.services.jobs.results.costs import Costs
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import GroupEvent, GroupPhase, GroupReport, NodePlace, Outcome, RankReport, RankState
 from workers.contract.secrets import Secrets

@@ -34,11 +34,11 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.verification import StepVerdict, read_verdict
 from keepstep.run import Run
+from workers.metrics.loss_rises import RiseWatch
 from workers.metrics.recorder import FLUSH_S
-from workers.metrics.rises import RiseWatch
 from workers.metrics.segment import MAX_POINTS
 from workers.metrics.series import from_values
-from workers.policy.checkpoint_interval import FIRST_S
+from workers.policy.checkpoints.interval import FIRST_S
 
 TEXT = torch.tensor(list(" ".join(topics.values()).encode()))
 LENGTH, BATCH, STEPS_APART = 8, 16, 7

@@ -14,15 +14,15 @@ from typing import Any, get_args
 
 from typer.main import get_command
 
+from api.rest.docs import described
 from api.server.app import create_app
-from api.server.docs import described
 from keepstep.cli.main import SECTIONS, add_server_commands, app
 from keepstep.patches import list_patches
 from keepstep.reasons import WARNINGS, Affects, EventReason, Reason
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.spec_sections import Section, public_fields
-from orchestrator.core.states import JobState
-from orchestrator.core.verbs import TABLE, Effect, Standing
+from orchestrator.core.lifecycle.allowed_requests import TABLE, Effect, Standing
+from orchestrator.core.model.states import JobState
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.spec.sections import Section, public_fields
 from workers.system.clock import SteadyClock
 
 MARKED = re.compile(r"<!-- generated: (.+?) -->\n.*?<!-- end -->", re.DOTALL)

@@ -13,13 +13,13 @@ from typing import Any
 
 import numpy as np
 
-from keepstep.snapshot.export import as_tensor, export, flat, target_of, with_arrays
-from keepstep.snapshot.joining import Joiner
-from keepstep.snapshot.lora import lora_adapter
-from keepstep.snapshot.sequences import unpack_sequences
-from keepstep.snapshot.stored import CheckpointWarning, StoredArray, StoredFiles
-from keepstep.snapshot.tree import StateError, numpy_type
-from keepstep.stages.saved import unpack
+from keepstep.snapshot.checkpoints.consolidation import Joiner
+from keepstep.snapshot.checkpoints.export import as_tensor, export, flat, target_of, with_arrays
+from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning, StoredArray, StoredFiles
+from keepstep.snapshot.checkpoints.lora import lora_adapter
+from keepstep.state.saved_stages import unpack
+from keepstep.state.sequences import unpack_sequences
+from keepstep.state.tree import StateError, numpy_type
 
 
 def load(path: str | os.PathLike[str], *, stage: int | None = None, rank: int | None = None) -> Checkpoint:

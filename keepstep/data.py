@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from keepstep.accelerators.torch_build import accelerator_type
-from keepstep.frameworks.arrays import is_a
-from keepstep.position.feed import EARLY, Feed
-from keepstep.position.order import REPEATABLE
-from keepstep.position.sources import BATCHES, LOADER, PREPARED, STATED_DEPTH
+from keepstep.common.stopwatch import DATA_WAIT, STOPWATCH, timed
+from keepstep.dataloading.batch_tracker import EARLY, Feed
+from keepstep.dataloading.sample_order import REPEATABLE
+from keepstep.dataloading.sources import BATCHES, LOADER, PREPARED, STATED_DEPTH
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.stopwatch import DATA_WAIT, STOPWATCH, timed
-from keepstep.snapshot.tree import StateError, is_torch
+from keepstep.state.arrays import is_a
+from keepstep.state.tree import StateError, is_torch
 
 if TYPE_CHECKING:
-    from keepstep.frameworks.pytorch.loading import Loader
+    from keepstep.frameworks.pytorch.loaders.batches_loader import Loader
 
 __all__ = ["Batches", "mark_repeatable", "set_prefetch_depth", "timed"]
 
@@ -159,7 +159,7 @@ class Batches:
 
         ``dataset`` must have as many samples as ``data``. ``options`` are passed to DataLoader. Batches that workers fetched ahead do not
         count as used. Raises ValueError naming the argument."""
-        from keepstep.frameworks.pytorch.loading import Loader
+        from keepstep.frameworks.pytorch.loaders.batches_loader import Loader
 
         return Loader(self, dataset, options)
 

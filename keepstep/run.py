@@ -1,7 +1,7 @@
 """The API inside a training script: ``run = keepstep.start()``, ``run.restore``, ``run.step`` and ``run.should_stop``.
 
 - Steps count from 1, across restarts. A snapshot holds the state right after a finished step.
-- Each ``restore`` begins a stage with its own state and steps. See ``keepstep.stages``.
+- Each ``restore`` begins a stage with its own state and steps. See ``keepstep.rank.stages``.
 - A snapshot that fails never ends training. State that cannot be saved raises an error at the first snapshot.
 - Without KeepStep's launcher, the same script runs alone and leaves no files behind.
 
@@ -19,27 +19,29 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
+from keepstep.common.exit_status import failure_callbacks
+from keepstep.common.protection_reports import COUNTING
+from keepstep.common.user_code import adopt_calling_package
 from keepstep.compat import call_after_fork
-from keepstep.frameworks.arrays import is_a
+from keepstep.dataloading.sources import PREFETCHING, PREPARED, position_of
 from keepstep.frameworks.base import Adapter
 from keepstep.frameworks.registry import adapter_of, framework_of
+from keepstep.frameworks.trials import fp32_problem, prepare_comparison, switches
 from keepstep.frameworks.versions import untested_libraries
-from keepstep.position.sources import PREPARED, position_of
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.rank_config import RankConfig, read_environment
 from keepstep.protocol.report import RankPhase
+from keepstep.protocol.roles import serves
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.claim import RIVAL, claim
-from keepstep.rank.exit_status import failure_callbacks
-from keepstep.rank.protection import step_down
-from keepstep.rank.protection_reports import COUNTING
-from keepstep.rank.rivals import mark_rival
-from keepstep.rank.roles import serves
+from keepstep.rank.concurrent_trainings import mark_rival
 from keepstep.rank.session import Session
-from keepstep.rank.user_code import adopt_calling_package
+from keepstep.rank.step_down import step_down
 from keepstep.reasons import EventReason
-from keepstep.snapshot.tree import StateError
+from keepstep.state.arrays import is_a
+from keepstep.state.parts import replaces
+from keepstep.state.tree import StateError
 
 _RESERVED = ("step", "source")
 
@@ -108,7 +110,7 @@ class Run:
         _warn_about_versions(session.environment)  # DeepSpeed starts after keepstep.start()
         for part in parts.values():
             if is_a(part, *PREPARED) and not position_of(part):
-                from keepstep.frameworks.trainers.prepared import PreparedPosition
+                from keepstep.frameworks.pytorch.loaders.accelerate_loader import PreparedPosition
 
                 PreparedPosition(self, part)
         source = session.begin_stage(parts, elastic)
@@ -159,6 +161,66 @@ class Run:
         return metrics if number == 1 else {"stage": number} | metrics
 
 
+class TrialRun(Run):
+    """Logs fingerprints, pauses where the trial is to be disturbed, and ends the script after the trial's last step."""
+
+    def __init__(self, environment: RankConfig, framework: Adapter, may_seed: bool) -> None:
+        super().__init__(environment, framework)
+        assert environment.trial is not None
+        self._trial = trial = environment.trial
+        self._checks_fp32 = trial.fp32 and self.rank == 0
+        generation = environment.place.generation
+        self._pause_after = trial.pauses[generation] if generation < len(trial.pauses) else None
+        self._has_paused = False
+        if not trial.fingerprints:  # seeding again after a restart would hide that the script sets no seed
+            prepare_comparison(trial, may_seed)
+
+    @property
+    def force_fp32(self) -> bool:
+        switches.add("script")
+        return self._trial.fp32
+
+    def step(self, **values: Any) -> None:
+        if self._has_paused:  # the script ignores ``should_stop``, and fast steps could finish the trial within the grace period
+            os.kill(os.getpid(), signal.SIGKILL)
+        stage = self._session.stage
+        parts = stage.parts
+        metrics = {name: value for name, value in values.items() if name not in parts or not replaces(value, parts[name])}
+        super().step(**values)
+        step = self.job_steps
+        if self._checks_fp32 and (problem := fp32_problem(stage.parts)):
+            self._session.warn(EventReason.FP32_NOT_FORCED, "", problem)
+        self._checks_fp32 = False
+        if self._trial.fingerprints and step <= self._trial.last_step:
+            self._log_fingerprints(step, metrics)
+        if step >= self._trial.last_step:
+            raise SystemExit(0)  # the rest of the script might publish a model that is barely trained
+        if self._pause_after is not None and step >= self._pause_after and not stage.window.steps:
+            self._wait_for_signal()
+
+    def _log_fingerprints(self, step: int, metrics: dict[str, Any]) -> None:
+        # Only trials pay for this import.
+        from keepstep.rank.reporting.fingerprints import fingerprints, to_lines
+
+        stage = self._session.stage
+        trees: list[tuple[str, Any]] = []
+        if stage.restored:
+            shared, own = self._session.framework.capture(stage.parts)
+            attached = {name: state() for name, state in stage.attached.items() if name != PREFETCHING}
+            trees = [*shared.items(), *own.parts.items(), ("random", own.random), ("attached", attached)]
+        numbers = {name: float(value.item() if hasattr(value, "item") else value) for name, value in metrics.items()}
+        folders = [os.environ[name] for name in ("KEEPSTEP_JOB_ID", "TMPDIR") if os.environ.get(name)]
+        for line in to_lines(step, fingerprints(trees, numbers, [*folders, os.getcwd()])):
+            os.write(2, line.encode())  # scripts replace sys.stderr, for example to silence all ranks but one
+
+    def _wait_for_signal(self) -> None:
+        """Wait for SIGKILL or SIGTERM. All ranks wait after the same step, so they need not agree on where to stop."""
+        self._session.save_last_step()
+        with self.phase(RankPhase.EVAL):  # in the phase PAUSED, the coordinator would move the job
+            self._session.stop.wait_for_request()
+        self._session.agreement.stop_at, self._has_paused = self.job_steps, True
+
+
 def start(framework: str | None = None, strategy: str | None = None) -> Run:
     """Join the job's process group, or run alone if there is no job. Call it before creating the model.
 
@@ -199,8 +261,6 @@ def _start(framework: str | None, strategy: str | None, may_seed: bool, adapter:
         if server is not None:
             _serve(environment)
     if environment.trial:
-        from keepstep.trial_run import TrialRun  # it imports this module
-
         _started = TrialRun(environment, adapter.join(environment), may_seed)
     else:
         _started = Run(environment, adapter.join(environment))

@@ -19,15 +19,15 @@ from sqlalchemy.exc import DatabaseError, SQLAlchemyError
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance
 from orchestrator.adapters.db import schema
-from orchestrator.adapters.db.copying import backup_file, copy_database
+from orchestrator.adapters.db.database_copy import backup_file, copy_database
 from orchestrator.adapters.db.engine import sqlite_path
-from orchestrator.adapters.db.leases import OtherServer, SqlLeases, only_server
+from orchestrator.adapters.db.repositories.leases import OtherServer, SqlLeases, only_server
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.storage.home import require_files
+from orchestrator.adapters.storage.location_check import require_files
 from orchestrator.errors import Unavailable
-from orchestrator.jobs.since_backup import Findings, update_from_storage
+from orchestrator.services.jobs.backup_catch_up import Findings, update_from_storage
 from orchestrator.settings import Settings
-from workers.checkpoint.storage import sync_folder
+from workers.storage.folders import sync_folder
 
 
 def back_up(settings: Settings, file: Path) -> int:

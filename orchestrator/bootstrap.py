@@ -12,68 +12,68 @@ from functools import partial
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.db.engine import FAILURES, open_engine
-from orchestrator.adapters.db.leases import SqlLeases, only_server
-from orchestrator.adapters.db.notifications import listening
+from orchestrator.adapters.db.repositories.leases import SqlLeases, only_server
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.db.wakeups import listening
+from orchestrator.adapters.ray.cluster.embedded_cluster import EmbeddedCluster
 from orchestrator.adapters.ray.connection import ClusterProvider, connected
-from orchestrator.adapters.ray.embedded_cluster import EmbeddedCluster
-from orchestrator.adapters.ray.existing import Existing
+from orchestrator.adapters.ray.existing_cluster import Existing
 from orchestrator.adapters.ray.monitor_client import monitors_of
 from orchestrator.adapters.storage.access import close_storage
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
-from orchestrator.adapters.storage.home import require_home, require_marker
+from orchestrator.adapters.storage.location_check import require_home, require_marker
 from orchestrator.adapters.storage.node_proofs import NodeProofs
 from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.adapters.vault import FernetVault
-from orchestrator.core.group_spec import Roots, bundle_url, roots
-from orchestrator.core.isolation import DEFAULT_UIDS
+from orchestrator.core.access.isolation import DEFAULT_UIDS
+from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.lease import Lease, foreign
-from orchestrator.core.scheduling.contenders import Rules
-from orchestrator.core.user_limits import UserLimits
-from orchestrator.jobs.checkpoint_inventory import Inventory
-from orchestrator.jobs.checkpoints import CheckpointService
-from orchestrator.jobs.costs import Costs
-from orchestrator.jobs.deletion import DeletionService
-from orchestrator.jobs.drills import DrillService
-from orchestrator.jobs.inputs import InputChecks
-from orchestrator.jobs.live import Live
-from orchestrator.jobs.measurements import Measurements
-from orchestrator.jobs.planning import JobPlanner
-from orchestrator.jobs.profiles import Profiles
-from orchestrator.jobs.references import DataReferences
-from orchestrator.jobs.retention import Retention
-from orchestrator.jobs.secrets import JobSecrets
-from orchestrator.jobs.service import Service
-from orchestrator.jobs.sets import Reports
-from orchestrator.jobs.submission import SubmissionService
-from orchestrator.jobs.validation import SpecValidator
+from orchestrator.core.lifecycle.group_spec import Roots, bundle_url, roots
+from orchestrator.core.model.workloads import Rules
 from orchestrator.loop.cost_pass import CostPass
+from orchestrator.loop.experiment_loop import SetLoop
 from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.node_pass import NodePass
-from orchestrator.loop.observer import Observer
 from orchestrator.loop.reconciler import Reconciler, Work
-from orchestrator.loop.set_loop import SetLoop
-from orchestrator.loop.stopwatch import RemoteClock
 from orchestrator.loop.warm_up_pass import WarmUpPass
 from orchestrator.maintenance import replace_old_cluster, require_schema, upgrade_database
-from orchestrator.node_service import NodeService
-from orchestrator.notices.courier import Courier
-from orchestrator.notices.targets import Targets
-from orchestrator.people.job_users import JobUsers
-from orchestrator.people.ownership import Ownership
-from orchestrator.people.project_users import ProjectUsers
-from orchestrator.people.projects import Projects
-from orchestrator.people.storage_quota import StorageQuota
-from orchestrator.people.users import Users
 from orchestrator.ports import Clock, Groups, Leases, Monitors, Nodes, StorageProofs, WarmUps
 from orchestrator.principal import Principal
-from orchestrator.remembered import load_storage
 from orchestrator.roles import Role
+from orchestrator.saved_options import load_storage
+from orchestrator.services.accounts.job_users import JobUsers
+from orchestrator.services.accounts.ownership import Ownership
+from orchestrator.services.accounts.project_users import ProjectUsers
+from orchestrator.services.accounts.projects import Projects
+from orchestrator.services.accounts.storage_quota import StorageQuota
+from orchestrator.services.accounts.users import Users
+from orchestrator.services.group_stopwatch import RemoteClock
+from orchestrator.services.jobs.checkpoint_inventory import Inventory
+from orchestrator.services.jobs.checkpoints import CheckpointService
+from orchestrator.services.jobs.deletion import DeletionService
+from orchestrator.services.jobs.drills import DrillService
+from orchestrator.services.jobs.experiments import Reports
+from orchestrator.services.jobs.inputs import InputChecks
+from orchestrator.services.jobs.live_inspection import Live
+from orchestrator.services.jobs.planning import JobPlanner
+from orchestrator.services.jobs.profiles import Profiles
+from orchestrator.services.jobs.references import DataReferences
+from orchestrator.services.jobs.results.costs import Costs
+from orchestrator.services.jobs.results.measurements import Measurements
+from orchestrator.services.jobs.retention import Retention
+from orchestrator.services.jobs.service import Service
+from orchestrator.services.jobs.submission import SubmissionService
+from orchestrator.services.jobs.validation import SpecValidator
+from orchestrator.services.node_service import NodeService
+from orchestrator.services.notifications.dispatcher import Courier
+from orchestrator.services.notifications.receivers import Targets
+from orchestrator.services.observer import Observer
+from orchestrator.services.secrets import JobSecrets
 from orchestrator.settings import Settings, cluster_name, secrets_keys
 from orchestrator.storage_move import adopt_storage
 from orchestrator.use_cases import UseCases
-from workers.checkpoint.confinement import acting_as_job_users
+from workers.storage.confinement import acting_as_job_users
 from workers.system.clock import SteadyClock
 
 STOP_S = 5.0  # for the current reconciler pass, which may be waiting for Ray

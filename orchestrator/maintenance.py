@@ -10,18 +10,18 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from keepstep.client.errors import SettingsError
-from keepstep.client.exposed_secrets import SECRET_IN_QUERY
-from orchestrator import remembered
-from orchestrator.core.access import User
-from orchestrator.core.group_spec import roots
+from keepstep.common.validation.secret_detection import SECRET_IN_QUERY
+from orchestrator import saved_options
+from orchestrator.core.access.permissions import User
 from orchestrator.core.lease import LEASE_S, Lease, foreign
-from orchestrator.core.lifecycle import has_no_ranks_left
-from orchestrator.core.model import Job
-from orchestrator.core.projects import Project
+from orchestrator.core.lifecycle.group_spec import roots
+from orchestrator.core.lifecycle.transitions import has_no_ranks_left
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.projects import Project
 from orchestrator.errors import Locked, Unavailable
-from orchestrator.loop import takedown
+from orchestrator.loop import cluster_shutdown
 from orchestrator.settings import Settings, cluster_name, embedded_name
-from workers.policy.lost_nodes import RANKS_END_S
+from workers.policy.membership.lost_nodes import RANKS_END_S
 from workers.system.clock import SteadyClock
 
 if TYPE_CHECKING:
@@ -82,8 +82,8 @@ def missing_revisions(settings: Settings) -> tuple[list[str], float] | None:
 
 def people(settings: Settings) -> tuple[list[Project], list[User]]:
     """Return the projects and the users; none if the database is not up to date. Raises SettingsError, Unavailable."""
-    from orchestrator.adapters.db.people import SqlPeople
-    from orchestrator.adapters.db.projects import SqlProjects
+    from orchestrator.adapters.db.repositories.accounts import SqlPeople
+    from orchestrator.adapters.db.repositories.projects import SqlProjects
 
     if (found := missing_revisions(settings)) is None or found[0]:
         return [], []
@@ -93,7 +93,7 @@ def people(settings: Settings) -> tuple[list[Project], list[User]]:
 
 def list_workers(settings: Settings) -> list[NodeRecord]:
     """Return the workers that the server lists, also lost ones. Empty if the database is not up to date. Raises like ``people``."""
-    from orchestrator.adapters.db.nodes import SqlNodes
+    from orchestrator.adapters.db.repositories.nodes import SqlNodes
     from orchestrator.core.nodes.observation import forgotten
 
     if (found := missing_revisions(settings)) is None or found[0]:
@@ -139,7 +139,7 @@ def clock_ahead(settings: Settings) -> float | None:
 
 def release_lease(settings: Settings) -> Lease:
     """Release the lease of a server and cluster that are gone for good. Return the old lease. Raises SettingsError, Unavailable."""
-    from orchestrator.adapters.db.leases import SqlLeases
+    from orchestrator.adapters.db.repositories.leases import SqlLeases
 
     upgrade_database(settings)
     with database(settings.database_url) as engine:
@@ -151,7 +151,7 @@ def release_lease(settings: Settings) -> Lease:
 
 def require_own_cluster(settings: Settings) -> None:
     """Raise SettingsError if the embedded cluster may run on another machine. From here it looks lost, and we would delete its record."""
-    from orchestrator.adapters.ray import cluster_record, embedded_cluster
+    from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
     from workers.system.ray_tls import own_hosts
 
     cluster = cluster_record.load_cluster(settings.state_dir)
@@ -166,11 +166,11 @@ def end_cluster(settings: Settings, save: bool = True, say: Callable[[str], None
     """End the embedded cluster. Return whether there was one, and the jobs that still ran in it. The server must be stopped.
 
     ``save``: let jobs save their newest state first. ``say`` gets a sentence before that wait begins."""
-    from orchestrator.adapters.db.leases import SqlLeases
+    from orchestrator.adapters.db.repositories.leases import SqlLeases
     from orchestrator.adapters.db.store import SqlStore
-    from orchestrator.adapters.ray import embedded_cluster
+    from orchestrator.adapters.ray.cluster import embedded_cluster
 
-    is_joinable = bool(remembered.load_host(settings.state_dir))
+    is_joinable = bool(saved_options.load_host(settings.state_dir))
     alive = embedded_cluster.find(settings.state_dir) is not None
     if not alive and not embedded_cluster.stop(settings.state_dir, keep_snapshots=save):
         return False, []
@@ -218,10 +218,10 @@ def _outwait_ranks(store: SqlStore, say: Callable[[str], None]) -> None:
 
 def replace_old_cluster(settings: Settings, say: Callable[[str], None]) -> None:
     """End an embedded cluster that has another version or address than this server needs. Raises SettingsError, Unavailable."""
-    from orchestrator.adapters.ray import cluster_record, embedded_cluster
-    from orchestrator.adapters.ray.cluster_network import resolve_host
+    from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
+    from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
 
-    if (joined_at := remembered.load_host(settings.state_dir)) not in ("", settings.cluster_host):
+    if (joined_at := saved_options.load_host(settings.state_dir)) not in ("", settings.cluster_host):
         raise SettingsError(
             f"host: other machines join this cluster at {joined_at}, and {settings.host} may cut them off; "
             f"use `--host {joined_at}`, or first run `keepstep down`"
@@ -257,7 +257,7 @@ def save_jobs(settings: Settings, say: Callable[[str], None]) -> list[Job]:
 
 def _save_all(settings: Settings, engine: Engine, say: Callable[[str], None]) -> tuple[list[Job], str | None]:
     """Take down all jobs, and return them. If one is not saved, mark none, and return why. Raises SettingsError if a server leads."""
-    from orchestrator.adapters.db.leases import SqlLeases
+    from orchestrator.adapters.db.repositories.leases import SqlLeases
     from orchestrator.adapters.db.store import SqlStore
 
     leases, store = SqlLeases(engine), SqlStore(engine)
@@ -268,7 +268,7 @@ def _save_all(settings: Settings, engine: Engine, say: Callable[[str], None]) ->
         raise SettingsError(f"the server {known.holder} would start the jobs again; stop all servers and reconcilers first")
     try:
         problem = _stop_jobs(settings, store, lease.fence, True, say)
-        return [] if problem else takedown.mark(store, lease.fence, SteadyClock()), problem
+        return [] if problem else cluster_shutdown.mark(store, lease.fence, SteadyClock()), problem
     finally:
         leases.release(lease.fence)
 
@@ -277,16 +277,16 @@ def _take_down(settings: Settings, store: SqlStore, fence: int, save: bool, say:
     """Stop running jobs and mark them as taken down, so that the next server does not blame their nodes. Return these jobs."""
     if (problem := _stop_jobs(settings, store, fence, save, say)) is not None:
         log.warning("%s; after the next `keepstep up`, unfinished jobs continue from their newest checkpoints", problem)
-    return takedown.mark(store, fence, SteadyClock())
+    return cluster_shutdown.mark(store, fence, SteadyClock())
 
 
 def _stop_jobs(settings: Settings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]) -> str | None:
-    """Connect to the cluster for ``takedown.stop_jobs``. Return why that was incomplete."""
+    """Connect to the cluster for ``cluster_shutdown.stop_jobs``. Return why that was incomplete."""
+    from orchestrator.adapters.ray.cluster.embedded_cluster import EmbeddedCluster
     from orchestrator.adapters.ray.connection import RayCluster
-    from orchestrator.adapters.ray.embedded_cluster import EmbeddedCluster
-    from orchestrator.adapters.ray.existing import Existing
+    from orchestrator.adapters.ray.existing_cluster import Existing
 
-    if not (running := len(takedown.live(store)[0])):  # connecting to the cluster takes seconds
+    if not (running := len(cluster_shutdown.live(store)[0])):  # connecting to the cluster takes seconds
         return None
     if save:
         say(f"saving {running} running job{'s' * (running > 1)} ... To skip that, press Ctrl-C and run `keepstep down --force`")
@@ -294,7 +294,9 @@ def _stop_jobs(settings: Settings, store: SqlStore, fence: int, save: bool, say:
     cluster = RayCluster(home, f"ks-{store.installation()}", settings.state_dir / "driver-down.log", threading.Event())
     try:
         cluster.open()
-        complete = takedown.stop_jobs(store, cluster, fence, SteadyClock(), roots(store.storage() or settings.storage), save, time.sleep)
+        complete = cluster_shutdown.stop_jobs(
+            store, cluster, fence, SteadyClock(), roots(store.storage() or settings.storage), save, time.sleep
+        )
         return None if complete else "some jobs did not respond or stop in time"
     except Unavailable as error:
         return str(error)

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from orchestrator.core.actions import JobStep
-from orchestrator.core.gpu_use import GpuSample
+from orchestrator.core.insights.gpu_use import GpuSample
 from orchestrator.core.lease import Lease
-from orchestrator.core.ledger.idle import Hours
-from orchestrator.core.model import Attempt, GroupView, Job, Node, Parent
+from orchestrator.core.ledger.idle_gpus import Hours
+from orchestrator.core.model.entities import Attempt, GroupView, Job, Node, Parent
+from orchestrator.core.model.projects import Project
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import Alarms, NodeEvent, NodeRecord, Submitter
 from orchestrator.core.nodes.shared_storage import StorageProof
-from orchestrator.core.projects import Project
 from orchestrator.core.scheduling.demand import Demand
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec

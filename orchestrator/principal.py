@@ -6,7 +6,7 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from typing import Self
 
-from orchestrator.core.access import FIRST_ADMIN, Permission, Token, UserRole, reach
+from orchestrator.core.access.permissions import FIRST_ADMIN, Permission, Token, UserRole, reach
 from orchestrator.core.nodes.records import KEEPSTEP
 from orchestrator.errors import Forbidden
 

@@ -18,17 +18,17 @@ from cryptography.fernet import Fernet
 from pydantic import Field, FilePath, SecretStr, ValidationError, field_validator, model_validator
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict, TomlConfigSettingsSource
 
+from keepstep.client.discovery import TOKEN_FILE, state_folder, stored_token
 from keepstep.client.errors import SettingsError
-from keepstep.client.exposed_secrets import has_url_secret
-from keepstep.client.finding import TOKEN_FILE, state_folder, stored_token
+from keepstep.common.validation.secret_detection import has_url_secret
 from keepstep.frameworks.registry import WARMABLE
-from orchestrator import remembered
-from orchestrator.core.isolation import DEFAULT_UIDS
+from orchestrator import saved_options
+from orchestrator.core.access.isolation import DEFAULT_UIDS
+from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.scheduling.contenders import Order, Rules
-from orchestrator.core.spec_sections import HOUR, NO_PASSWORD
-from orchestrator.core.spec_values import LabelName, LabelValue
-from orchestrator.core.user_limits import UserLimits
+from orchestrator.core.model.workloads import Order, Rules
+from orchestrator.core.spec.sections import HOUR, NO_PASSWORD
+from orchestrator.core.spec.value_types import LabelName, LabelValue
 from orchestrator.state_folder import KEY_FILE
 from workers.contract.health import WarmPolicy
 
@@ -167,8 +167,8 @@ class Settings(BaseSettings):
     def _defaults(cls, values: dict[str, Any]) -> dict[str, Any]:
         folder = Path(values["state_dir"])
         values["database_url"] = values.get("database_url") or f"sqlite:///{folder / 'keepstep.db'}"
-        values["storage"] = values.get("storage") or remembered.load_storage(folder) or str(folder / STORAGE_FOLDER)
-        if not values.get("ray_address") and (host := remembered.load_host(folder)):
+        values["storage"] = values.get("storage") or saved_options.load_storage(folder) or str(folder / STORAGE_FOLDER)
+        if not values.get("ray_address") and (host := saved_options.load_host(folder)):
             values.setdefault("host", host)
         return values
 

@@ -13,16 +13,16 @@ from pathlib import Path
 import psutil
 
 from keepstep.client.errors import SettingsError
-from orchestrator import remembered
+from orchestrator import saved_options
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.ray import embedded_cluster
+from orchestrator.adapters.ray.cluster import embedded_cluster
 from orchestrator.adapters.storage.access import FOLDERS
-from orchestrator.adapters.storage.copying import copy_storage
-from orchestrator.adapters.storage.home import MARKS, require_home
+from orchestrator.adapters.storage.location_check import MARKS, require_home
+from orchestrator.adapters.storage.storage_copy import copy_storage
 from orchestrator.maintenance import save_and_end_cluster
 from orchestrator.settings import Settings
-from workers.checkpoint.storage import local_path, open_folder
 from workers.files.script_files import show_names
+from workers.storage.folders import local_path, open_folder
 
 FSTAB = Path("/etc/fstab")
 UNCONFIRMED = b"copied\n"  # in the new marker while the old one exists. An empty one means that the user has moved the files
@@ -36,7 +36,7 @@ def adopt_storage(settings: Settings, store: SqlStore, say: Callable[[str], None
         _move(settings, store.installation(), say)
         say(_advise_on_old(Path(settings.default_storage), store))
     require_home(store, settings.storage)
-    remembered.save_storage(settings.state_dir, "" if settings.storage == settings.default_storage else settings.storage)
+    saved_options.save_storage(settings.state_dir, "" if settings.storage == settings.default_storage else settings.storage)
 
 
 def _require_mounted(url: str) -> None:
@@ -72,7 +72,7 @@ def _move(settings: Settings, installation: str, say: Callable[[str], None]) -> 
     try:
         copy_storage(old, url.rstrip("/"), installation)
         markers.write(installation, [UNCONFIRMED])
-        remembered.save_storage(settings.state_dir, url)
+        saved_options.save_storage(settings.state_dir, url)
         (old / MARKS / installation).unlink()
         markers.write(installation, [])
     except Exception as error:

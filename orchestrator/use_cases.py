@@ -6,36 +6,36 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from orchestrator.adapters.db.queries import JobQueries
+from orchestrator.adapters.db.repositories.queries import JobQueries
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.adapters.storage.logs import LogStore
 from orchestrator.adapters.storage.uploads import Uploads
-from orchestrator.core.access import AuditEntry
-from orchestrator.core.group_spec import Roots, storage_url
-from orchestrator.core.model import Job
-from orchestrator.jobs.checkpoints import CheckpointService
-from orchestrator.jobs.costs import Costs
-from orchestrator.jobs.deletion import DeletionService
-from orchestrator.jobs.drills import DrillService
-from orchestrator.jobs.files import JobFiles
-from orchestrator.jobs.live import Live
-from orchestrator.jobs.metric_history import MetricHistory
-from orchestrator.jobs.planning import JobPlanner
-from orchestrator.jobs.profiles import Profiles
-from orchestrator.jobs.references import DataReferences
-from orchestrator.jobs.service import Service
-from orchestrator.jobs.sets import Reports
-from orchestrator.jobs.submission import SubmissionService
-from orchestrator.jobs.validation import SpecValidator
+from orchestrator.core.access.permissions import AuditEntry
+from orchestrator.core.lifecycle.group_spec import Roots, storage_url
+from orchestrator.core.model.entities import Job
 from orchestrator.loop.reconciler import Work
-from orchestrator.node_service import NodeService
-from orchestrator.notices.targets import Targets
-from orchestrator.people.ownership import Ownership
-from orchestrator.people.projects import Projects
-from orchestrator.people.storage_quota import StorageQuota
-from orchestrator.people.users import Users
 from orchestrator.ports import Clock
 from orchestrator.principal import Principal
+from orchestrator.services.accounts.ownership import Ownership
+from orchestrator.services.accounts.projects import Projects
+from orchestrator.services.accounts.storage_quota import StorageQuota
+from orchestrator.services.accounts.users import Users
+from orchestrator.services.jobs.checkpoints import CheckpointService
+from orchestrator.services.jobs.deletion import DeletionService
+from orchestrator.services.jobs.drills import DrillService
+from orchestrator.services.jobs.experiments import Reports
+from orchestrator.services.jobs.live_inspection import Live
+from orchestrator.services.jobs.planning import JobPlanner
+from orchestrator.services.jobs.profiles import Profiles
+from orchestrator.services.jobs.references import DataReferences
+from orchestrator.services.jobs.results.costs import Costs
+from orchestrator.services.jobs.results.files import JobFiles
+from orchestrator.services.jobs.results.metric_history import MetricHistory
+from orchestrator.services.jobs.service import Service
+from orchestrator.services.jobs.submission import SubmissionService
+from orchestrator.services.jobs.validation import SpecValidator
+from orchestrator.services.node_service import NodeService
+from orchestrator.services.notifications.receivers import Targets
 
 
 class Status(Protocol):

@@ -15,7 +15,7 @@ import pytest
 from benchmarks import busy_queue, scheduler
 from benchmarks.bad_month.progress import Progress
 from benchmarks.bad_month.schedule import OUTAGES, Fault, plan_strikes
-from orchestrator.core.scheduling.contenders import Rules
+from orchestrator.core.model.workloads import Rules
 
 FOLDER = Path(__file__).parents[1] / "benchmarks"
 OLD, NEW = 11, 22

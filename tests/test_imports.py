@@ -31,7 +31,7 @@ def test_a_script_loads_only_what_it_uses() -> None:
 
 
 def test_the_client_brings_no_part_of_the_server() -> None:
-    assert _imported("keepstep.client.client, keepstep.client.job_file") & (HEAVY | {"workers"}) == set()
+    assert _imported("keepstep.client.client, keepstep.client.submission.job_file") & (HEAVY | {"workers"}) == set()
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def test_the_client_brings_no_part_of_the_server() -> None:
         "keepstep.frameworks.registry",
         "workers.contract.messages",
         "workers.policy.restart",
-        "workers.checkpoint.storage",
+        "workers.storage.folders",
     ],
 )
 def test_no_part_of_a_rank_brings_more_than_its_framework(module: str) -> None:
@@ -50,7 +50,7 @@ def test_no_part_of_a_rank_brings_more_than_its_framework(module: str) -> None:
 
 @pytest.mark.slow
 def test_the_launcher_needs_only_numpy_and_xxhash() -> None:
-    modules = ", ".join(f"keepstep.launcher.{module.name}" for module in pkgutil.iter_modules(launcher.__path__))
+    modules = ", ".join(module.name for module in pkgutil.walk_packages(launcher.__path__, "keepstep.launcher."))
     added = _imported(f"{modules}, keepstep.run, keepstep.frameworks.plain") - _imported("numpy.random, xxhash")
     assert {name for name in added - sys.stdlib_module_names if not name.startswith("_")} == {"keepstep"}
 
@@ -65,7 +65,11 @@ def test_an_agent_without_a_cluster_brings_no_ray() -> None:
 def test_a_server_brings_no_ray() -> None:
     """Ray ends a process by abort() when another cluster answers at its address: that may only ever be the driver."""
     at_start = ["api.server.serve", "orchestrator.bootstrap", "orchestrator.maintenance", "orchestrator.adapters.db.store"]
-    for_ray = ["orchestrator.adapters.ray.connection", "orchestrator.adapters.ray.embedded_cluster", "orchestrator.adapters.ray.existing"]
+    for_ray = [
+        "orchestrator.adapters.ray.connection",
+        "orchestrator.adapters.ray.cluster.embedded_cluster",
+        "orchestrator.adapters.ray.existing_cluster",
+    ]
     assert "ray" not in _imported(", ".join([*at_start, *for_ray]))
 
 

@@ -16,21 +16,21 @@ READS = re.compile(
 READ_A_JOB = {
     "keepstep/frameworks/attributes/allowlist.py",
     "keepstep/frameworks/attributes/kinds.py",
-    "keepstep/frameworks/attributes/tracking.py",
+    "keepstep/integrations/trainers/attribute_tracking.py",
     "keepstep/frameworks/attributes/values.py",
-    "keepstep/frameworks/jax/group.py",
-    "keepstep/launcher/import_order.py",
-    "keepstep/launcher/import_scan.py",
-    "keepstep/launcher/side_effects.py",
-    "keepstep/position/memory.py",
-    "keepstep/rank/loops.py",
-    "keepstep/rank/user_code.py",
-    "keepstep/unsaved/script.py",
-    "keepstep/unsaved/walk.py",
+    "keepstep/frameworks/jax/distributed.py",
+    "keepstep/launcher/preload/import_order.py",
+    "keepstep/command/import_scan.py",
+    "keepstep/launcher/preload/side_effects.py",
+    "keepstep/dataloading/function_state.py",
+    "keepstep/common/script_loops.py",
+    "keepstep/common/user_code.py",
+    "keepstep/diagnostics/script_analysis.py",
+    "keepstep/diagnostics/object_walk.py",
     "workers/evidence/stacks.py",
 }
-SHOW_STACKS = {"keepstep/rank/errors.py", "keepstep/rank/program.py"}
-READ_OUR_SOURCE = {"keepstep/rank/crashes.py", "api/server/answers/openapi.py"}
+SHOW_STACKS = {"keepstep/rank/reporting/errors.py", "keepstep/command/program.py"}
+READ_OUR_SOURCE = {"keepstep/rank/reporting/crashes.py", "api/rest/openapi.py"}
 
 
 def test_only_the_listed_files_inspect_code() -> None:

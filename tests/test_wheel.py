@@ -97,7 +97,7 @@ def test_the_light_package_stays_light(wheels: Path) -> None:
 def test_the_light_package_trains_and_has_the_commands_of_the_client(wheels: Path, light: Path) -> None:
     path = [wheels / "keepstep", light]
     script = "import keepstep; run = keepstep.start(); run.restore(data=keepstep.data.Batches(8, 2)); run.step(); print(run.steps)"
-    assert python(path, f"{script}; import keepstep.client.job_file, keepstep.cli.changes") == "1\n"
+    assert python(path, f"{script}; import keepstep.client.submission.job_file, keepstep.cli.spec_overrides") == "1\n"
     assert "submit" in python(path, MAIN, "--help")
     assert "Install keepstep[server]" in python(path, MAIN, "up", code=2)
 
@@ -136,7 +136,7 @@ def test_the_extras_begin_at_the_oldest_version_and_we_test_with_the_preferred_o
 @pytest.mark.parametrize(("version", "warns"), [("2.6.6", False), ("2.6", False), ("2.60.0", True), ("2.5.1+cpu", False), ("2.4", True)])
 def test_another_version_gets_a_warning(monkeypatch: pytest.MonkeyPatch, version: str, warns: bool) -> None:
     monkeypatch.setitem(sys.modules, "pytorch_lightning", SimpleNamespace(__version__=version))
-    monkeypatch.delitem(sys.modules, "keepstep.lightning", raising=False)
+    monkeypatch.delitem(sys.modules, "keepstep.integrations.lightning.callback", raising=False)
     assert [*untested_libraries()] == []
-    monkeypatch.setitem(sys.modules, "keepstep.lightning", SimpleNamespace())
+    monkeypatch.setitem(sys.modules, "keepstep.integrations.lightning.callback", SimpleNamespace())
     assert [f"uses pytorch_lightning {version}, but" in text for text in untested_libraries()] == [True] * warns

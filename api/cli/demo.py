@@ -23,11 +23,11 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from api.cli.temporary_server import NotStarted, NotStopped, temporary_server, time_limit
-from keepstep.cli.terminal import own, visible
-from keepstep.client import job_file
-from keepstep.client.answers import Incident
+from keepstep.cli.output.terminal import own, visible
 from keepstep.client.client import Client
+from keepstep.client.submission import job_file
 from keepstep.client.transport import StreamEvent
+from keepstep.schemas import Incident
 
 # The wheel has its own copy. In a checkout, the example lies at the top.
 EXAMPLE = next(path for up in (0, 2) if (path := Path(__file__).parents[up] / "examples" / "char_lm" / "job.yaml").is_file())

@@ -22,23 +22,24 @@ import httpx
 
 from api.cli import node_doctor
 from api.server.port_guard import bind_beside_guards
+from keepstep.client.discovery import TOKEN_FILE, record
 from keepstep.client.errors import SettingsError
-from keepstep.client.finding import TOKEN_FILE, record
 from keepstep.client.transport import trusted
 from keepstep.frameworks.registry import BASES, one_of
 from orchestrator import maintenance, state_folder
-from orchestrator.adapters.ray import cluster_record, embedded_cluster, tls
-from orchestrator.adapters.ray.cluster_network import resolve_host
-from orchestrator.adapters.ray.existing import check_reachable
+from orchestrator.adapters.ray import tls
+from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
+from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
+from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.adapters.ray.version_check import find_version_mismatch
 from orchestrator.adapters.storage import access
 from orchestrator.adapters.storage.access import inspect_isolation
-from orchestrator.core.isolation import isolation_gaps, shared_projects
+from orchestrator.core.access.isolation import isolation_gaps, shared_projects
 from orchestrator.errors import Locked, Unavailable
 from orchestrator.settings import Settings, secrets_keys
 from orchestrator.state_folder import KEY_FILE
-from workers.checkpoint.storage import local_path, open_folder
 from workers.health.admission import GIB, MAX_CLOCK_SKEW_S, Finding, Problem, check_shared_memory, run_check
+from workers.storage.folders import local_path, open_folder
 from workers.system import memory_limits
 from workers.system.private_files import OTHERS, is_open, unsafe_above
 from workers.system.unix_users import TURN_ON_TLS

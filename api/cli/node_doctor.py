@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from api.cli.service import systemd, units
 from api.joining import membership
 from keepstep.client.errors import SettingsError
-from keepstep.units import format_names
+from keepstep.common.formatting.units import format_names
 from orchestrator import maintenance
-from orchestrator.adapters.ray import embedded_cluster
-from orchestrator.adapters.ray.existing import check_reachable
+from orchestrator.adapters.ray.cluster import embedded_cluster
+from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.adapters.ray.node_survey import survey_nodes
-from orchestrator.adapters.storage.home import MARKS
+from orchestrator.adapters.storage.location_check import MARKS
 from orchestrator.core.nodes.names import HEAD
 from orchestrator.errors import Unavailable
 from orchestrator.settings import Settings

@@ -21,13 +21,12 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from keepstep.cli import terminal
-from keepstep.cli.commands import show
+from keepstep.cli.output import show, terminal
 from keepstep.client.errors import ClientError
 from keepstep.launcher.launcher import die_with_parent
-from orchestrator.adapters.ray.existing import check_reachable
-from orchestrator.adapters.ray.network_node import Machine, Offer, run
-from orchestrator.adapters.ray.session_folder import empty_if_large
+from orchestrator.adapters.ray.cluster.network_node import Machine, Offer, run
+from orchestrator.adapters.ray.cluster.session_folder import empty_if_large
+from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.errors import Unavailable
 from workers.system.private_files import private_file
 

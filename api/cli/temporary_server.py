@@ -18,7 +18,7 @@ from pathlib import Path
 
 from api.server_record import STOP_S
 from keepstep.client.client import Client
-from keepstep.client.finding import stored_token
+from keepstep.client.discovery import stored_token
 
 KEEPSTEP = (sys.executable, "-P", "-m", "keepstep.cli.main")
 DOWN_S = 120  # a process that hangs in a GPU's driver survives SIGKILL

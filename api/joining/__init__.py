@@ -1,1 +1,4 @@
-"""How a machine joins the built-in cluster: the token, both sides of the checks, and what the machine remembers."""
+"""How a machine joins the built-in cluster.
+
+``join_client`` runs on that machine, and ``gate`` in the server.
+"""

@@ -19,16 +19,16 @@ from typing import cast
 from cryptography import x509
 from starlette.requests import Request
 
+from api.http import threads
+from api.http.timestamps import utc
 from api.joining import messages
 from api.joining.tokens import LIFETIME_S, JoinToken, compute_pin, parse_token
-from api.server import threads
-from api.server.answers.times import utc
-from keepstep.client.answers import Invitation
-from orchestrator.adapters.ray.cluster_record import Cluster
-from orchestrator.adapters.ray.existing import split_address
+from keepstep.schemas import Invitation
+from orchestrator.adapters.ray.cluster.cluster_record import Cluster
+from orchestrator.adapters.ray.existing_cluster import split_address
 from orchestrator.bootstrap import Control
-from orchestrator.core.access import FIRST_ADMIN, AuditEntry
-from orchestrator.core.model import Node, NodeState
+from orchestrator.core.access.permissions import FIRST_ADMIN, AuditEntry
+from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.errors import Refused, Unavailable
 from orchestrator.principal import Principal, first_admin
 from orchestrator.settings import Settings, access_token

@@ -10,10 +10,10 @@ from pathlib import Path
 from pydantic import BaseModel, Field, ValidationError
 
 from api.joining.tokens import GET_A_NEW_LINE
+from keepstep.client.discovery import MEMBERSHIP_FILE
 from keepstep.client.errors import SettingsError
-from keepstep.client.finding import MEMBERSHIP_FILE
-from orchestrator.adapters.ray.capacity import read_machine_id
-from orchestrator.adapters.ray.network_node import Machine
+from orchestrator.adapters.ray.cluster.capacity import read_machine_id
+from orchestrator.adapters.ray.cluster.network_node import Machine
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import lock_file, replace_private
 

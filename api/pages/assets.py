@@ -7,8 +7,8 @@ from pathlib import PurePath
 
 from fastapi import APIRouter, Request, Response
 
+from api.http.errors import ApiProblem
 from api.pages.compression import Compressed
-from api.server.errors import ApiProblem
 
 TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 FILES = {

@@ -8,9 +8,10 @@ from functools import partial
 
 from fastapi import FastAPI, Request, Response
 
+from api.http import errors, security_headers
 from api.pages.rendering import page
-from api.server import auth, errors, security_headers
-from keepstep.client.answers import Problem
+from api.security import auth
+from keepstep.schemas import Problem
 
 DETAILS = {
     "no_such_route": "there is no page at this address",

@@ -10,9 +10,10 @@ from typing import IO, Annotated
 from fastapi import Depends, Request
 from pydantic import ValidationError
 
-from api.server import body, sessions, threads
-from api.server.errors import ApiProblem
-from orchestrator.core.spec_errors import InvalidSpec, problems
+from api.http import body, threads
+from api.http.errors import ApiProblem
+from api.security import sessions
+from orchestrator.core.spec.errors import InvalidSpec, problems
 
 MAX_FIELDS = 200
 _ESCAPES = re.compile(rb"(?:%[0-9A-Fa-f]{2})++")

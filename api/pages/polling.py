@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from api.pages.compression import Compressed
 from api.pages.rendering import is_poll
 from api.pages.time_zone import ZONE
-from api.server import auth
+from api.security import auth
 from orchestrator.ports import Clock
 from orchestrator.principal import Principal
 

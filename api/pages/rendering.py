@@ -9,9 +9,9 @@ from fastapi.responses import HTMLResponse, RedirectResponse
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from api.pages import assets, formats
-from api.server import auth, sessions
-from keepstep.units import format_amount
-from orchestrator.core.access import Permission
+from api.security import auth, sessions
+from keepstep.common.formatting.units import format_amount
+from orchestrator.core.access.permissions import Permission
 
 POLL = "KeepStep-Poll"  # request header of the script's polls
 FILTERS = (

@@ -11,13 +11,13 @@ from typing import Any
 from fastapi import APIRouter, Response
 from markupsafe import Markup
 
+from api.http import threads
+from api.http.errors import documented
 from api.pages.charts.lines import FEW, Axis, Chart, Point, Series
 from api.pages.rendering import TEMPLATES
-from api.server import threads
-from api.server.context import Ref, ServerContext
-from api.server.errors import documented
-from api.server.routes.reports import Members
-from keepstep.client import answers
+from api.rest.dependencies import Ref, ServerContext
+from api.rest.routes.reports import Members
+from keepstep import schemas
 
 QUESTIONS = {
     "sweep": "Which values work best?", "resume": "Does it resume exactly?", "precision": "Is mixed precision safe?",
@@ -26,19 +26,19 @@ QUESTIONS = {
 Row = tuple[str, Sequence[str]]  # the id of its job or "", and its cells
 
 
-def values(report: answers.Report) -> dict[str, Any]:
+def values(report: schemas.Report) -> dict[str, Any]:
     """Return what ``report/parts.html`` needs."""
     return {"report": report, "question": QUESTIONS[report["kind"]], "charts": [*map(_chart, report["charts"])]}
 
 
-def standalone(report: answers.Report, at: float) -> str:
+def standalone(report: schemas.Report, at: float) -> str:
     """``at``: when the report was made, in Unix seconds."""
     style = "".join((files("api.pages") / "static" / name).read_text() for name in ("report.css", "lines.css"))
     date = f"{datetime.fromtimestamp(at, UTC):%B %-d, %Y at %H:%M} UTC"
     return TEMPLATES.get_template("report/file.html").render(values(report), style=Markup(style), date=date)
 
 
-def sorted_members(report: answers.Report, column: int | None, descending: bool) -> list[Row]:
+def sorted_members(report: schemas.Report, column: int | None, descending: bool) -> list[Row]:
     """Return the rows of a sweep's table. Numbers sort by value, and empty cells come last."""
     members, table = report["data"]["members"], report["tables"][0]
     rows = [*zip(members, table["rows"], strict=True)]
@@ -56,7 +56,7 @@ def sorted_members(report: answers.Report, column: int | None, descending: bool)
     return [(member["job_id"], cells) for member, cells in rows]
 
 
-def _chart(chart: answers.Chart) -> Chart:
+def _chart(chart: schemas.Chart) -> Chart:
     series = [Series(line["name"], [Point(*point) for point in line["points"]], guide=line["guide"]) for line in chart["lines"]]
     xs = sorted({point.x for each in series for point in each.points})
     has_sizes = chart["x"] == "nodes" and len(xs) <= FEW

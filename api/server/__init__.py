@@ -1,1 +1,1 @@
-"""The server: REST API, authentication, streams."""
+"""Assembles the HTTP application in ``app``, and runs it in ``serve``."""

@@ -6,14 +6,14 @@ from importlib.metadata import version
 
 from fastapi import Depends, FastAPI
 
+from api.http import errors
+from api.http.security_headers import SecurityHeaders
 from api.joining.gate import JoinGate
 from api.pages import app as pages
 from api.pages import reports as report_pages
-from api.server import docs, errors, examples
-from api.server.auth import Authentication
-from api.server.context import only_known
-from api.server.credentials import Credentials
-from api.server.routes import (
+from api.rest import docs, examples
+from api.rest.dependencies import only_known
+from api.rest.routes import (
     audit,
     bundles,
     checkpoints,
@@ -23,7 +23,7 @@ from api.server.routes import (
     history,
     jobs,
     join,
-    live,
+    live_inspection,
     login_links,
     logs,
     metric_history,
@@ -31,13 +31,14 @@ from api.server.routes import (
     nodes,
     profiles,
     projects,
+    receivers,
     reports,
-    targets,
     uploads,
     users,
 )
-from api.server.security_headers import SecurityHeaders
-from api.server.single_sign_on import FlowCookie, Provider
+from api.security.auth import Authentication
+from api.security.credentials import Credentials
+from api.security.single_sign_on import FlowCookie, Provider
 from orchestrator.bootstrap import Control
 
 PREFIX = "/api/v1"
@@ -52,13 +53,13 @@ ROUTERS = (
     reports.router,
     report_pages.router,
     profiles.router,
-    live.router,
+    live_inspection.router,
     nodes.router,
     join.router,
     bundles.router,
     uploads.router,
     projects.router,
-    targets.router,
+    receivers.router,
     users.router,
     audit.router,
     login_links.router,

@@ -27,16 +27,17 @@ import uvicorn
 from pythonjsonlogger.json import JsonFormatter
 
 from api import server_record
+from api.http import connections
 from api.joining.gate import JoinGate
-from api.server import connections, port_guard
+from api.security.single_sign_on import Provider
+from api.server import port_guard
 from api.server.app import create_app
-from api.server.single_sign_on import Provider
 from api.server.tls import TlsConnection, with_own_certificate
-from keepstep.client.answers import Invitation
 from keepstep.client.errors import SettingsError
+from keepstep.schemas import Invitation
 from orchestrator import bootstrap
-from orchestrator.adapters.ray import embedded_cluster
-from orchestrator.adapters.ray.cluster_network import resolve_host
+from orchestrator.adapters.ray.cluster import embedded_cluster
+from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
 from orchestrator.roles import Role
 from orchestrator.settings import Settings, access_token
 from orchestrator.state_folder import prepare_state_dir

@@ -1,4 +1,4 @@
-"""Serves TLS within the limits of ``connections``.
+"""Serves TLS within the limits of ``api.http.connections``, and makes our own certificate.
 
 With uvicorn's own TLS, a connection counts only after its handshake. Clients that never finish one could take all file descriptors.
 """
@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from api.server import connections
+from api.http import connections
 from orchestrator.settings import Settings
 from workers.system.private_files import replace_private
 from workers.system.ray_tls import alternative_name

@@ -14,9 +14,9 @@ import torch
 import torch.distributed as dist
 from steady import steady
 
-from keepstep.frameworks.pytorch.timing import Timing
+from keepstep.common.stopwatch import STOPWATCH
+from keepstep.frameworks.pytorch.monitoring.timing import Timing
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.stopwatch import STOPWATCH
 
 BLOCK = 4  # steps between two switches; the first does not count
 folder, seconds, step_ms = sys.argv[1], float(sys.argv[2]), int(os.environ["BENCH_STEP_MS"])

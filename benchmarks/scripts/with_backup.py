@@ -9,8 +9,8 @@ import numpy as np
 import tensorflow as tf
 import tf_keras as keras
 
+from keepstep.common.network.listener_guard import listen_only_at
 from keepstep.data import Batches
-from keepstep.rank.listening import listen_only_at
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "char_lm" / "with_tensorflow"))
 from model import Transformer

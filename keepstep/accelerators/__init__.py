@@ -1,1 +1,4 @@
-"""What KeepStep knows about each kind of accelerator. Importing this package loads no framework."""
+"""What KeepStep knows about each kind of accelerator. Start at ``vendors``.
+
+Importing this package loads no framework.
+"""

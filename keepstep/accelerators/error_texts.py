@@ -118,7 +118,7 @@ PROCESS_GROUP = Source("NCCL's warnings and PyTorch's ProcessGroupNCCL", "", (
     *_texts(Fault.UNLISTED, "watchdog thread terminated with exception", "DistBackendError"),
 ))  # fmt: skip
 NODE_LACKS_GPUS = "The node's GPU driver fails"
-KEEPSTEP = Source("keepstep/accelerators/presence.py", "", _texts(Fault.HARDWARE, NODE_LACKS_GPUS))
+KEEPSTEP = Source("keepstep/frameworks/gpu_presence.py", "", _texts(Fault.HARDWARE, NODE_LACKS_GPUS))
 
 # Parts of the lines with which a library ends a process.
 ABORTED_BY_GLOO = "throwing an instance of 'gloo::IoException'"  # after it loses one peer, on the unfinished write to another

@@ -37,7 +37,7 @@ class Vendor:
     aborts: tuple[str, ...]  # parts of the lines with which its libraries end a process
 
     # -- the node
-    probe: str  # the module in ``workers.health`` that has ``read_gpus`` and ``read_memory``
+    probe: str  # the module in ``workers.health.probes`` that has ``read_gpus`` and ``read_memory``
     kernel_module: str  # of its driver
     driver_files: tuple[str, ...]  # a node with one of these has the driver
     logs_xids: bool = False  # the rules can read its errors in the kernel log

@@ -1,4 +1,4 @@
-"""The command `keepstep`."""
+"""The command `keepstep`. Start at ``main``."""
 
 import sys
 

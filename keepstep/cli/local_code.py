@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from keepstep.client.errors import BadInput
-from keepstep.client.packing import pack
+from keepstep.client.submission.bundle import pack
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Job
+    from keepstep.schemas import Job
 
 
 def describe_old_code(retry: Job) -> str | None:

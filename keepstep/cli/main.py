@@ -19,8 +19,8 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand, TyperGroup, TyperOption
 
-from keepstep.cli import terminal
 from keepstep.cli.commands import (
+    accounts,
     browser,
     checkpoints,
     costs,
@@ -29,18 +29,17 @@ from keepstep.cli.commands import (
     live,
     metrics,
     nodes,
-    people,
     profiles,
     projects,
+    receivers,
     reports,
     run,
-    show,
     study,
-    targets,
     top,
     uploads,
     watch,
 )
+from keepstep.cli.output import show, terminal
 from keepstep.client.errors import BadInput, ClientError, StillRunning
 
 SECTIONS = {
@@ -152,7 +151,7 @@ COMMANDS: list[Callable[..., None]] = [
     jobs.submit, jobs.plan, jobs.ls, jobs.get, costs.usage, watch.logs, watch.events, metrics.metrics, profiles.profile,
     watch.incidents, checkpoints.checkpoints, jobs.cancel, jobs.suspend, jobs.resume, jobs.retry,
     jobs.delete, jobs.wait, jobs.drill, top.top, live.stacks, uploads.upload, files.files, files.download,
-    people.login, people.logout, people.audit, reports.report,
+    accounts.login, accounts.logout, accounts.audit, reports.report,
 ]  # fmt: skip
 HIDDEN_ALIASES: list[Callable[..., None]] = [costs.ledger, watch.attempts, watch.ranks, nodes.nodes]  # their names in release 0.2
 SERVER_COMMANDS = ("up", "down", "api", "reconciler", "join", "head", "worker", "doctor", "record", "demo", "db")
@@ -166,10 +165,10 @@ app.command("exec", cls=ProgramCommand)(live.exec_command)
 app.command("set")(jobs.set_job)
 app.command("open")(browser.open_pages)
 app.add_typer(nodes.node, name="node")
-app.add_typer(people.user, name="user")
-app.add_typer(people.token, name="token")
+app.add_typer(accounts.user, name="user")
+app.add_typer(accounts.token, name="token")
 app.add_typer(projects.project, name="project")
-app.add_typer(targets.target, name="target")
+app.add_typer(receivers.target, name="target")
 app.add_typer(study.study, name="study")
 
 

@@ -15,17 +15,20 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Literal, cast
 from urllib.parse import quote
 
-from keepstep.client.base import PAGE
 from keepstep.client.errors import ApiError, BadInput, ServerDown, StillRunning
 from keepstep.client.execs import Exec
-from keepstep.client.nodes import NodeClient
-from keepstep.client.people import PeopleClient
-from keepstep.client.targets import TargetClient
+from keepstep.client.resources.accounts import PeopleClient
+from keepstep.client.resources.base import PAGE
+from keepstep.client.resources.nodes import NodeClient
+from keepstep.client.resources.receivers import TargetClient
+from keepstep.client.resources.uploads import UploadClient
 from keepstep.client.transport import StreamEvent
-from keepstep.client.uploads import UploadClient
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import (
+    from keepstep.client.checkpoint_export import Export
+    from keepstep.client.submission.file_selection import Survey
+    from keepstep.client.submission.job_file import JobFile
+    from keepstep.schemas import (
         Attempt,
         Checkpoint,
         Drill,
@@ -45,9 +48,6 @@ if TYPE_CHECKING:
         Stack,
         UsageReport,
     )
-    from keepstep.client.exporting import Export
-    from keepstep.client.job_file import JobFile
-    from keepstep.client.upload_survey import Survey
 
 FINAL = frozenset({"SUCCEEDED", "FAILED", "CANCELLED"})
 POLL_S = 0.5
@@ -62,7 +62,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
     ``Client("http://host:8765", token="...")`` names one. ``state_dir``: the state folder of a server on this machine.
 
     ``job`` is an id or a name. If several jobs share the name, it means the newest active one, or else the newest. Methods return
-    dictionaries, which ``keepstep.client.answers`` describes. Every method may raise ServerDown (no server answers), ApiError (the server
+    dictionaries, which ``keepstep.schemas`` describes. Every method may raise ServerDown (no server answers), ApiError (the server
     refuses) and SettingsError (the address, a proxy or a certificate cannot be used). The client connects at the first call, and again if
     the server has moved.
     """
@@ -91,7 +91,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         """Post a job spec, together with its code unless the server has that."""
         if job.upload is None:
             return self._server.post(path, job.spec, key, idempotent=True)
-        from keepstep.client.packing import packed
+        from keepstep.client.submission.bundle import packed
 
         spec = job.spec | {"left_out": job.upload.rules()}
         bundle = packed(job.upload)
@@ -119,7 +119,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         if working_dir is not None and changed.get("bundle") is not None:
             raise BadInput("working_dir: give either working_dir or bundle, not both")
         if isinstance(working_dir, Path | str):
-            from keepstep.client import job_file
+            from keepstep.client.submission import job_file
 
             working_dir = job_file.look(working_dir)
         if working_dir is not None:
@@ -130,7 +130,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
 
     def _upload_code(self, code: Survey) -> dict[str, Any]:
         """Upload code unless the server has it. Return the fields of a job spec that name it."""
-        from keepstep.client.packing import packed
+        from keepstep.client.submission.bundle import packed
 
         bundle = packed(code)
         with bundle.file:
@@ -411,7 +411,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
         ``step``: None means the newest that is neither damaged nor ruined by NaN. ``stage``, ``rank``: as in ``keepstep.load``. For a
         while, the folder of ``target`` needs room for the whole checkpoint. Raises BadInput.
         """
-        from keepstep.client.exporting import Choice, export_job
+        from keepstep.client.checkpoint_export import Choice, export_job
 
         return export_job(self, job, step, Path(target), Choice(part, format, stage, rank))
 
@@ -468,7 +468,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
     ) -> dict[Path, File]:
         """Download and verify files into ``folder``, and return them by their new path. ``what``: the name of an output, a path from
         ``files``, or None for all outputs. Call it again to continue after an interruption. ``progress`` gets bytes."""
-        from keepstep.client.downloading import Download, choose
+        from keepstep.client.transfer.download import Download, choose
 
         found = self.get(job)
         chosen = choose(found["id"], what, [*found["spec"].get("outputs", ())], lambda top: self.files(found["id"], top))
@@ -501,7 +501,7 @@ class Client(NodeClient, PeopleClient, TargetClient, UploadClient):
 
 
 def _read(job: Mapping[str, Any] | Path | str | JobFile) -> JobFile:
-    from keepstep.client import job_file
+    from keepstep.client.submission import job_file
 
     return job if isinstance(job, job_file.JobFile) else job_file.read(job)
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, cast
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import FieldProblem, Job, Problem
+    from keepstep.schemas import FieldProblem, Job, Problem
 
 HOW_TO_START = "start one with `keepstep up`, or use another with `keepstep login URL`, or with KEEPSTEP_SERVER and KEEPSTEP_TOKEN"
 

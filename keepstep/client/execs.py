@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any
 from typing_extensions import Self
 
 from keepstep.client.errors import ClientError, ServerDown
-from keepstep.client.limits import EXEC_LEASE_S
+from keepstep.common.validation.limits import EXEC_LEASE_S
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import ExecOutput
     from keepstep.client.transport import Transport
+    from keepstep.schemas import ExecOutput
 
 CHUNK = 32 * 1024
 RETRY_S = 0.5

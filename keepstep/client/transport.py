@@ -19,9 +19,9 @@ from urllib.parse import quote, urlsplit
 
 import httpx
 
+from keepstep.client.discovery import LOOPBACK
 from keepstep.client.errors import ApiError, BadInput, ServerDown, SettingsError
-from keepstep.client.finding import LOOPBACK
-from keepstep.client.limits import REASON_HEADER
+from keepstep.common.validation.limits import REASON_HEADER
 
 TRIES = 4
 PEM_END = "-----END CERTIFICATE-----"

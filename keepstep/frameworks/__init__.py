@@ -1,1 +1,1 @@
-"""One folder per framework, and what they share. ``registry`` lists them."""
+"""One folder per framework, and what they share. Start at ``registry``, which lists them."""

@@ -10,15 +10,15 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from keepstep.frameworks.settings import Settings
+from keepstep.state.hyperparameters import Settings
 
 if TYPE_CHECKING:
-    from keepstep.frameworks.exposed import Event
+    from keepstep.common.network.agreement import Store
+    from keepstep.frameworks.exposed_communication import Event
     from keepstep.protocol.rank_config import RankConfig
-    from keepstep.rank.agreement import Store
     from keepstep.reasons import EventReason
-    from keepstep.snapshot.own_state import OwnState
-    from keepstep.snapshot.steady import Owned
+    from keepstep.snapshot.async_copy.mutation_guard import Owned
+    from keepstep.state.rank_local import OwnState
     from keepstep.verification.sketch import Selection
 
 

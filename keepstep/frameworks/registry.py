@@ -127,8 +127,8 @@ BASES = {
             "torch.nn.parallel",
             "torch.utils.data",
             "keepstep.frameworks.pytorch.adapter",
-            "keepstep.frameworks.pytorch.group",
-            "keepstep.frameworks.launch_tools",
+            "keepstep.frameworks.pytorch.distributed.process_groups",
+            "keepstep.integrations.launch_tools",
             "keepstep.run",
         ),
         preloadable=(

@@ -32,7 +32,11 @@ TESTED = {  # all tests run with these, so a runtime prefers them
 }
 _ALIASES = {"pytorch_lightning": "lightning"}
 # Scripts use these for other things too. Only our callbacks touch their internals.
-_CALLBACKS = {"lightning": "keepstep.lightning", "transformers": "keepstep.transformers", "accelerate": "keepstep.transformers"}
+_CALLBACKS = {
+    "lightning": "keepstep.integrations.lightning.callback",
+    "transformers": "keepstep.integrations.transformers.callback",
+    "accelerate": "keepstep.integrations.transformers.callback",
+}
 UNTESTED = (
     "This job uses {module} {version}, but KeepStep is tested only with {oldest} to {newest}. A restart may fail or differ from an "
     "undisturbed run. Install one of those versions, or check your script with `keepstep study resume`"

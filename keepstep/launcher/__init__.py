@@ -1,1 +1,4 @@
-"""Runs in the job's interpreter: a node's launcher and the ranks forked from it. Needs only NumPy, xxhash and the framework."""
+"""A node's launcher, which forks ranks in the job's interpreter. Start at ``launcher``.
+
+It needs only NumPy, xxhash and the framework.
+"""

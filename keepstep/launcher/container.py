@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from keepstep.launcher.process_tree import adopt_orphans, children, descendants, end_orphans, send_signal
+from keepstep.system.process_tree import adopt_orphans, children, descendants, end_orphans, send_signal
 
 NOT_STARTED = "the container did not start"
 POLL_S = 0.05

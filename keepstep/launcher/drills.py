@@ -13,8 +13,8 @@ import signal
 from pathlib import Path
 from types import FrameType
 
-from keepstep.launcher.process_tree import os_state
-from keepstep.snapshot.cgroups import memory_folder
+from keepstep.system.cgroups import memory_folder
+from keepstep.system.process_tree import os_state
 
 EXIT_SIGNAL = signal.SIGRTMIN + 1  # its handler is libc's _exit, so the signal number becomes the exit code
 HANG_SIGNAL = signal.SIGRTMIN + 2  # its handler is libc's pause, so the thread that receives it blocks forever

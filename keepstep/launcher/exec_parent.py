@@ -18,8 +18,8 @@ import threading
 from pathlib import Path
 from typing import NoReturn
 
-from keepstep.launcher.process_tree import adopt_orphans, end_orphans
 from keepstep.protocol.messages import MESSAGE_BYTES, ExecExited, Interrupt, StartExec, decode, encode
+from keepstep.system.process_tree import adopt_orphans, end_orphans
 
 
 def main() -> None:

@@ -24,16 +24,16 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
 
+from keepstep.command.program import Program, parse_python
+from keepstep.command.translation import rank_command
 from keepstep.frameworks.registry import FRAMEWORKS
-from keepstep.launcher.cold_start import cold_start_reason
-from keepstep.launcher.launch_settings import apply_launch
-from keepstep.launcher.libraries import UnsafeImport, libraries_of, missed_secret, preload_libraries
-from keepstep.launcher.process_tree import adopt_orphans, children, os_state, send_signal
+from keepstep.launcher.preload.cold_start import cold_start_reason
+from keepstep.launcher.preload.launch_settings import apply_launch
+from keepstep.launcher.preload.libraries import UnsafeImport, libraries_of, missed_secret, preload_libraries
+from keepstep.launcher.preload.started_device import started_device
 from keepstep.launcher.rank_process import reset_signals, run_rank  # imported here because it would cost each rank 15 ms
 from keepstep.launcher.standby import wait_for_order
-from keepstep.launcher.started_device import started_device
 from keepstep.launcher.termination import Termination
-from keepstep.launcher.translation import rank_command
 from keepstep.patches.python import RUN_MODULE
 from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
 from keepstep.protocol.messages import (
@@ -56,9 +56,9 @@ from keepstep.protocol.messages import (
     encode,
 )
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.rank.crashes import is_crash
-from keepstep.rank.errors import describe_crash, report_crash, write_error
-from keepstep.rank.program import Program, parse_python
+from keepstep.rank.reporting.crashes import is_crash
+from keepstep.rank.reporting.errors import describe_crash, report_crash, write_error
+from keepstep.system.process_tree import adopt_orphans, children, os_state, send_signal
 
 START_SCRIPT = str(Path(__file__).with_name("start.py"))
 _PR_SET_PDEATHSIG = 1

@@ -16,15 +16,15 @@ import signal
 import sys
 from pathlib import Path
 
-from keepstep.client.commands import add_arguments
+from keepstep.command.command_line import add_arguments
+from keepstep.command.program import cold_command, parse_python, run
+from keepstep.command.translation import rank_command
 from keepstep.frameworks.site import sitecustomize
 from keepstep.frameworks.trials import seed_libraries
 from keepstep.launcher.drills import install_drill_handlers
-from keepstep.launcher.import_order import ImportWatch
-from keepstep.launcher.libraries import HARMLESS, READS, set_library_ranks
-from keepstep.launcher.process_tree import children
-from keepstep.launcher.side_effects import ARGV
-from keepstep.launcher.translation import rank_command
+from keepstep.launcher.preload.import_order import ImportWatch
+from keepstep.launcher.preload.libraries import HARMLESS, READS, set_library_ranks
+from keepstep.launcher.preload.side_effects import ARGV
 from keepstep.patches.patch import repeat_failures
 from keepstep.protocol.messages import LauncherConfig, StartRank
 from keepstep.protocol.node_files import NodeFiles
@@ -33,10 +33,10 @@ from keepstep.protocol.rank_config import STOP_VARIABLE
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.claim import has_joined
-from keepstep.rank.errors import report_error, write_error
-from keepstep.rank.program import cold_command, parse_python, run
+from keepstep.rank.reporting.errors import report_error, write_error
+from keepstep.rank.stages.arguments import RESUME_VARIABLE
 from keepstep.reasons import EventReason
-from keepstep.stages.arguments import RESUME_VARIABLE
+from keepstep.system.process_tree import children
 
 CANNOT_START = 125  # exit code of a rank whose own setup failed
 OOM_HANDICAP = 500  # thousandths of the memory that the kernel adds to a rank's own

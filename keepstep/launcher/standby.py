@@ -23,7 +23,7 @@ from pathlib import Path
 from keepstep.protocol.messages import MESSAGE_BYTES, StartRank, decode
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
-from keepstep.snapshot.room import free_memory
+from keepstep.system.free_memory import free_memory
 
 FIRST_STEP_S = 60.0  # some scripts report no steps
 FIRST_STEP_POLL_MS = 500

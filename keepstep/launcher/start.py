@@ -16,7 +16,7 @@ def start() -> None:
     install_folder = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     sys.path.sort(key=lambda entry: 0 if entry.startswith(standard_library) else 1 if entry == install_folder else 2)
     if sys.argv[1] == "warm":
-        from keepstep.launcher.warm_launcher import main
+        from keepstep.launcher.warm.warm_launcher import main
     elif sys.argv[1] == "exec":
         from keepstep.launcher.exec_parent import main
     else:

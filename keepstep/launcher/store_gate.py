@@ -19,12 +19,12 @@ import threading
 from functools import partial
 from pathlib import Path
 
+from keepstep.common.network.untrusted_peers import report, stranger
 from keepstep.protocol.messages import OpenStore
 from keepstep.protocol.notes import leave_note
-from keepstep.rank.connections import end_of, was_reset
-from keepstep.rank.strangers import report, stranger
+from keepstep.protocol.peer_address import family_of
 from keepstep.reasons import EventReason
-from keepstep.snapshot.neighbor import family_of
+from keepstep.system.tcp_sockets import end_of, was_reset
 
 STORE_HOST = "127.255.255.254"  # the store needs the gate's port number, so it gets a loopback address that no node has
 CHUNK_BYTES = 1 << 16

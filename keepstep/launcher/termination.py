@@ -14,8 +14,8 @@ import signal
 from collections.abc import Collection, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from keepstep.launcher.process_tree import descendants, os_state, send_signal
-from keepstep.protocol.process_stat import read_process_stat
+from keepstep.system.process_stat import read_process_stat
+from keepstep.system.process_tree import descendants, os_state, send_signal
 
 SHELLS = ("sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "fish", "busybox")
 READER_POLLS = 20  # a process that reads from a pipe gets a second to end by itself after the last writer has ended

@@ -6,6 +6,7 @@ import inspect
 import os
 import re
 import sys
+import threading
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -200,3 +201,13 @@ def _put_back(owner: Any, name: str, ours: Any, before: Any) -> None:
         delattr(owner, name)
     else:
         setattr(owner, name, before)
+
+
+def limit_to_thread(wrapper: Callable[..., Any]) -> Callable[..., Any]:
+    """Make the wrapper of a class's method act only in the calling thread. Another one may run another training."""
+    thread = threading.current_thread()
+
+    def call(original: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        return wrapper(original, *args, **options) if threading.current_thread() is thread else original(*args, **options)
+
+    return call

@@ -11,7 +11,7 @@ from keepstep.probe.files import measure_files
 from keepstep.probe.network import measure_network
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.trial_facts import Probe, to_line
-from keepstep.snapshot.room import free_bytes
+from keepstep.system.free_memory import free_bytes
 
 
 def main() -> None:

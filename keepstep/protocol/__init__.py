@@ -1,4 +1,7 @@
-"""Everything that crosses between a node's agent and a job, whose interpreter may have another installation of KeepStep."""
+"""Everything that crosses between a node's agent and a job.
+
+The job's interpreter may have another installation of KeepStep. Start at ``rank_config``.
+"""
 
 VERSION = 4  # raise it with every change that the other side would misread: of a message, a variable, or a file in shared memory
 

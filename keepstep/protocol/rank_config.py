@@ -12,13 +12,21 @@ from dataclasses import asdict, dataclass, field, is_dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from keepstep.protocol.peer_address import InboxAddress
 from keepstep.protocol.protection import ProtectionLevel
-from keepstep.snapshot.neighbor import InboxAddress
-from keepstep.snapshot.writer import RankPosition
 
 
 class BadEnvironment(Exception):
     """An invalid environment variable. The message has its name, its value and what is expected."""
+
+
+@dataclass(frozen=True)
+class RankPosition:
+    rank: int
+    world_size: int
+    local_rank: int
+    local_world_size: int
+    generation: int
 
 
 @dataclass(frozen=True)

@@ -4,11 +4,24 @@ from __future__ import annotations
 
 import contextlib
 import os
-from dataclasses import astuple
+from dataclasses import astuple, dataclass
 from pathlib import Path
 
 from keepstep.protocol.node_files import NodeFiles, write_whole
-from keepstep.snapshot.slot_rule import Verdict
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """What the rounds have settled. Within a generation, only ``agreed`` may decrease: back to ``safe``, if it is damaged."""
+
+    safe: int = 0  # all ranks have this step; 0: none yet
+    agreed: int = 0  # likewise; newer than ``safe`` while its parity is computed
+    next: int = 1  # the first step that may still become safe
+
+    @property
+    def first_pending(self) -> int:
+        """In a generation's first round, ``next`` is the restored step, which is safe already."""
+        return max(self.next, self.safe + 1)
 
 
 class RoundFiles:

@@ -1,1 +1,1 @@
-"""Code that runs in every training process, and what the process exchanges with its agent."""
+"""What stands behind a ``Run`` in each training process. Start at ``session``."""

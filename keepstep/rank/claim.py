@@ -16,14 +16,13 @@ from functools import cache
 from pathlib import Path
 from typing import NoReturn
 
-from keepstep.launcher.process_tree import descendants
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.protocol.rank_config import RankConfig
+from keepstep.protocol.rank_config import RankConfig, RankPosition
 from keepstep.protocol.report import ErrorReport
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.errors import write_error
-from keepstep.snapshot.writer import RankPosition
+from keepstep.rank.reporting.errors import write_error
+from keepstep.system.process_tree import descendants
 
 
 class NestedLauncher(Exception):
@@ -114,7 +113,7 @@ def refuse_launcher(environment: RankConfig, message: str) -> NoReturn:
 
 def has_joined() -> bool:
     """Whether this process has called ``keepstep.start`` or joined a process group."""
-    jax_has = getattr(sys.modules.get("keepstep.frameworks.jax.group"), "has_joined", bool)()
+    jax_has = getattr(sys.modules.get("keepstep.frameworks.jax.distributed"), "has_joined", bool)()
     return _has_started or _process_group() is not None or bool(jax_has)
 
 

@@ -12,28 +12,28 @@ import time
 from functools import partial
 from typing import Any
 
+from keepstep.common.network.agreement import Agreement
+from keepstep.common.protection_reports import COUNTING, FOLLOWS_STEP_DOWN, publish_protection, require_protection, withdraw_protection
+from keepstep.common.tracker_flush import FLUSHERS, flush_trackers
 from keepstep.compat import call_after_fork
 from keepstep.frameworks.base import Adapter
-from keepstep.frameworks.trackers.flushing import FLUSHERS, flush_trackers
 from keepstep.patches.patch import PatchMismatch
 from keepstep.protocol.protection import LATER_LOOP, NEVER_RESTORES
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.protocol.report import RankPhase, Source
-from keepstep.rank.agreement import Agreement
-from keepstep.rank.protection_reports import COUNTING, FOLLOWS_STEP_DOWN, publish_protection, require_protection, withdraw_protection
-from keepstep.rank.reporter import Reporter
-from keepstep.rank.restoring import FIXED_SHARDS, KEEPS_SIZE, indivisible
-from keepstep.rank.rivals import has_rivals
-from keepstep.rank.snapshots import Snapshots
+from keepstep.rank.concurrent_trainings import has_rivals
+from keepstep.rank.reporting.reporter import Reporter
+from keepstep.rank.snapshotting.snapshots import Snapshots
+from keepstep.rank.stages.handover import release
+from keepstep.rank.stages.restore import FIXED_SHARDS, KEEPS_SIZE, indivisible
+from keepstep.rank.stages.sequence import Stages
+from keepstep.rank.stages.stage import Stage
+from keepstep.rank.stages.window_watch import LONGEST_WINDOW
 from keepstep.rank.stop import Stop
 from keepstep.reasons import EventReason
-from keepstep.snapshot.admission import NoRoomForSnapshots
-from keepstep.snapshot.tree import CAPTURE_ERRORS, StateError, StateUnavailable
-from keepstep.stages.handover import release
-from keepstep.stages.hyperparameters import Hyperparameters
-from keepstep.stages.sequence import Stages
-from keepstep.stages.stage import Stage
-from keepstep.stages.window_watch import LONGEST_WINDOW
+from keepstep.snapshot.writing.admission import NoRoomForSnapshots
+from keepstep.state.stage_hyperparameters import Hyperparameters
+from keepstep.state.tree import CAPTURE_ERRORS, StateError, StateUnavailable
 
 END_NOT_SAVED = "KeepStep cannot save the trainer's last step {step} ({error}). A restart repeats the steps since its newest snapshot"
 

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from types import FrameType
 
-from keepstep.rank.agreement import Agreement
+from keepstep.common.network.agreement import Agreement
 
 
 class Stop:

@@ -1,1 +1,4 @@
-"""Verifies a resume by comparing a repeated step with its first run. See docs/explanation/verification.md."""
+"""Samples a step's state, and compares a repeated step with its first run.
+
+Start at ``sketch``. See docs/explanation/verification.md.
+"""

@@ -6,8 +6,8 @@ import sys
 from functools import cache, cached_property, lru_cache
 from typing import Any
 
-from keepstep.frameworks.arrays import is_a, is_jax, is_number, local
-from keepstep.snapshot.copying import host_bytes
+from keepstep.snapshot.transfer.host_copy import host_bytes
+from keepstep.state.arrays import is_a, is_jax, is_number, local
 from keepstep.verification.sketch import Leaves, Reading, Sample, pack_sample
 
 RUNS, RUN_LENGTH = 32, 8  # neighbors share a cache line

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, TypeVar
 
-from keepstep.frameworks.arrays import is_array, is_number
-from keepstep.frameworks.plain import state_of
+from keepstep.state.arrays import is_array, is_number
+from keepstep.state.parts import state_of
 from keepstep.verification.sketch import Kind, Leaves
 
 _Item = TypeVar("_Item")

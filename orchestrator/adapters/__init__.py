@@ -1,0 +1,1 @@
+"""Connects the server to its database, Ray, storage and mail. See ``orchestrator.ports``."""

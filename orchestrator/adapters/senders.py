@@ -15,8 +15,8 @@ from typing import Any
 import httpx
 from standardwebhooks import Webhook
 
-from orchestrator.core.notices import Notice
-from orchestrator.core.targets import MAIL, WEBHOOKS, service_of, url_problem
+from orchestrator.core.notifications.messages import Notice
+from orchestrator.core.notifications.receivers import MAIL, WEBHOOKS, service_of, url_problem
 
 TIMEOUT_S = 10.0
 BAD_NOTICE = frozenset({400, 413, 422})  # repeating it would only hold up the others

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from orchestrator.core.ledger.periods import Period
-from orchestrator.core.model import Attempt, Event, Job
+from orchestrator.core.model.entities import Attempt, Event, Job
+from orchestrator.core.model.periods import Period
+from orchestrator.core.model.states import JobState
 from orchestrator.core.scheduling.demand import Demand
-from orchestrator.core.states import JobState
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Grant, Incident, RunEnded
 

@@ -9,23 +9,23 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from operator import attrgetter
 
-from orchestrator.core import chains, lifecycle, without_group
 from orchestrator.core.actions import JobStep, Plan, RemoveGroup
-from orchestrator.core.claims import Remedy
-from orchestrator.core.copy_holders import assign_holders
-from orchestrator.core.grants import grant_nodes, with_claim_event
-from orchestrator.core.group_spec import Roots
-from orchestrator.core.holds import hold
-from orchestrator.core.kept_snapshots import spare_snapshots, tend_snapshots
 from orchestrator.core.ledger.booking import book
-from orchestrator.core.model import Job, World
-from orchestrator.core.pauses import watch_pause
-from orchestrator.core.resting import RestingJobs
-from orchestrator.core.scheduling.answers import Placement
-from orchestrator.core.scheduling.queue import Decided, decide_queue
-from orchestrator.core.scheduling.turns import has_overstayed
-from orchestrator.core.states import AttemptState, Desired, JobState
-from orchestrator.core.without_group import waits
+from orchestrator.core.lifecycle import chains, inactive_jobs, transitions
+from orchestrator.core.lifecycle.group_spec import Roots
+from orchestrator.core.lifecycle.inactive_jobs import waits
+from orchestrator.core.lifecycle.kept_snapshots import spare_snapshots, tend_snapshots
+from orchestrator.core.lifecycle.pauses import watch_pause
+from orchestrator.core.lifecycle.preemptibility import has_overstayed
+from orchestrator.core.model.claims import Remedy
+from orchestrator.core.model.entities import Job, World
+from orchestrator.core.model.holds import hold
+from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.core.placement.copy_holders import assign_holders
+from orchestrator.core.placement.grants import grant_nodes, with_claim_event
+from orchestrator.core.placement.queue import Decided, decide_queue
+from orchestrator.core.placement.unchanged_jobs import RestingJobs
+from orchestrator.core.scheduling.outcomes import Placement
 
 
 def plan(world: World, now: float, roots: Roots, *, book_all: bool = False, resting: RestingJobs | None = None) -> Plan:
@@ -72,7 +72,7 @@ def _decide_each(
         if job.id in orphaned and key not in world.groups:  # wait until its stray group is removed
             problem = next((text for (job_id, _), text in world.removal_problems.items() if job_id == job.id), None)
             if problem is not None and job.state is JobState.PENDING:
-                steps[job.id] = without_group.held_up(job, world.attempts.get(job.id), problem, now)
+                steps[job.id] = inactive_jobs.held_up(job, world.attempts.get(job.id), problem, now)
         elif job.id in resting.steady:
             steps[job.id] = resting.steady[job.id].step
         else:
@@ -110,10 +110,10 @@ def _decide(job: Job, world: World, now: float, roots: Roots, must_leave: bool) 
     if job.chain.awaits and job.state is JobState.PENDING and job.desired is Desired.RUN:
         return chains.follow(job, world.parents, now)
     held = hold(job, world.sets, world.rules.projects, now)
-    if waits(job) and not held and (attempt is None or attempt.state is AttemptState.ENDED) and without_group.run_limit(job) is None:
+    if waits(job) and not held and (attempt is None or attempt.state is AttemptState.ENDED) and inactive_jobs.run_limit(job) is None:
         return JobStep(job, attempt, changed=False)  # the rules would change nothing, and a queue may be long
     view, problem = world.groups.get(key), world.removal_problems.get(key)
-    return lifecycle.decide_job(job, attempt, view, key in world.removed, now, roots, problem, held, must_leave, world.without_storage)
+    return transitions.decide_job(job, attempt, view, key in world.removed, now, roots, problem, held, must_leave, world.without_storage)
 
 
 def _find_victims(jobs: Iterable[Job], now: float) -> set[tuple[str, int]]:
@@ -136,7 +136,7 @@ def _share_nodes(steps: Mapping[str, JobStep], world: World, decided: Decided, n
     for job_id, answer in decided.answers.items():
         job, attempt = steps[job_id].job, world.attempts.get(job_id)
         if isinstance(answer, Placement):
-            changed[job_id] = without_group.place(job, attempt, answer, now, roots)
+            changed[job_id] = inactive_jobs.place(job, attempt, answer, now, roots)
         else:
-            changed[job_id] = with_claim_event(without_group.wait(job, attempt, answer, now), job, decided, now)
+            changed[job_id] = with_claim_event(inactive_jobs.wait(job, attempt, answer, now), job, decided, now)
     return changed

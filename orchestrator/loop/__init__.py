@@ -1,1 +1,1 @@
-"""The control loop: observe, decide, save, act."""
+"""The control loops: observe, decide, save, act. Start with ``reconciler``."""

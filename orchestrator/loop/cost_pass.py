@@ -9,18 +9,18 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from keepstep.reasons import EventReason, Reason
-from orchestrator.adapters.db.cost_limits import Owner, SqlCostLimits
-from orchestrator.core.cost_alerts import alerts
-from orchestrator.core.cost_limits import CostLimit, Spending, judged
-from orchestrator.core.holds import PAUSE_WITHIN_S
+from orchestrator.adapters.db.repositories.cost_limits import Owner, SqlCostLimits
 from orchestrator.core.ledger.booking import HOLDING, unposted_s
-from orchestrator.core.ledger.periods import HOUR
+from orchestrator.core.ledger.cost_alerts import alerts
 from orchestrator.core.ledger.totals import Selection
-from orchestrator.core.model import Attempt, Event, Job, World
-from orchestrator.core.notices import Notice, NoticeEvent
-from orchestrator.core.projects import Project
-from orchestrator.jobs.costs import Costs, select_limited
-from orchestrator.jobs.event_log import log_events
+from orchestrator.core.model.cost_limits import CostLimit, Spending, judged
+from orchestrator.core.model.entities import Attempt, Event, Job, World
+from orchestrator.core.model.holds import PAUSE_WITHIN_S
+from orchestrator.core.model.periods import HOUR
+from orchestrator.core.model.projects import Project
+from orchestrator.core.notifications.messages import Notice, NoticeEvent
+from orchestrator.services.event_log import log_events
+from orchestrator.services.jobs.results.costs import Costs, select_limited
 
 PAUSE_S = 2.0  # besides one step, from the pass before the limit until the ranks have paused
 FAST_S, REUSE = 0.005, 50  # a slower sum is carried forward for this many times its duration

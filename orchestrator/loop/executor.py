@@ -15,8 +15,8 @@ from functools import partial
 
 from orchestrator.core.actions import Action, CreateGroup, EndGroup, GrantNodes, RemoveGroup, ReviseGroup
 from orchestrator.errors import LeaseLost, Locked, Unavailable
-from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.ports import Groups
+from orchestrator.services.secrets import JobSecrets
 from workers.contract.group_spec import GroupSpec
 
 _log = logging.getLogger(__name__)

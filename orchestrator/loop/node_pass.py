@@ -15,18 +15,18 @@ from functools import partial
 from itertools import takewhile
 from typing import Any
 
-from orchestrator.core.ledger.idle import Capacity, Hours, Labels, count_gpus, extended
-from orchestrator.core.model import Node, World
+from orchestrator.core.ledger.idle_gpus import Capacity, Hours, Labels, count_gpus, extended
+from orchestrator.core.model.entities import Node, World
+from orchestrator.core.model.states import AttemptState
+from orchestrator.core.nodes.availability import apply_cordons
+from orchestrator.core.nodes.former_names import find_former
 from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
 from orchestrator.core.nodes.records import DAY, NodeRecord, PendingCheck, PendingClear
-from orchestrator.core.nodes.renaming import find_former
 from orchestrator.core.nodes.shared_storage import StorageProof, occasion
-from orchestrator.core.nodes.waiting import apply_cordons
-from orchestrator.core.states import AttemptState
 from orchestrator.errors import Unavailable
-from orchestrator.jobs.event_log import log_node_events
 from orchestrator.loop.usage_meter import UsageMeter
 from orchestrator.ports import Clock, Monitors, NodeStore, StorageProofs
+from orchestrator.services.event_log import log_node_events
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
 from workers.system.background import start_thread
 

@@ -16,25 +16,25 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 
 from orchestrator.core.actions import JobStep, Plan
-from orchestrator.core.group_spec import Roots
-from orchestrator.core.model import Job, World
-from orchestrator.core.nodes.waiting import apply_cordons
+from orchestrator.core.lifecycle.group_spec import Roots
+from orchestrator.core.lifecycle.report_validation import refuse_report
+from orchestrator.core.model.entities import Job, World
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.model.workloads import Rules
+from orchestrator.core.nodes.availability import apply_cordons
+from orchestrator.core.placement.unchanged_jobs import RestingJobs
 from orchestrator.core.plan import plan
-from orchestrator.core.report_validation import refuse_report
-from orchestrator.core.resting import RestingJobs
-from orchestrator.core.scheduling.contenders import Rules
 from orchestrator.core.scheduling.demand import Demand
-from orchestrator.core.states import AttemptState, JobState
 from orchestrator.errors import Conflict, LeaseLost, Unavailable
-from orchestrator.jobs.event_log import log_events
-from orchestrator.jobs.secrets import JobSecrets
 from orchestrator.loop.cost_pass import CostPass
 from orchestrator.loop.executor import Executor, Submit, WithUser
 from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.node_pass import NodePass
-from orchestrator.loop.observer import Observer
 from orchestrator.loop.warm_up_pass import WarmUpPass
 from orchestrator.ports import Clock, Groups, Nodes, Store
+from orchestrator.services.event_log import log_events
+from orchestrator.services.observer import Observer
+from orchestrator.services.secrets import JobSecrets
 
 _log = logging.getLogger(__name__)
 EVERY_S = 5.0  # between two requests; the autoscaler looks this often

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from orchestrator.core.gpu_use import SAMPLE_S, HeldGpu, assign_jobs, find_idle, track_unused
-from orchestrator.core.model import IdleGpus, World
+from orchestrator.core.insights.gpu_use import SAMPLE_S, HeldGpu, assign_jobs, find_idle, track_unused
+from orchestrator.core.model.entities import IdleGpus, World
 from orchestrator.core.nodes.records import NodeRecord
 from orchestrator.ports import NodeStore
 from workers.contract.health import HealthReport, Usage
-from workers.health.merging import merge_usage
+from workers.health.machine_reports import merge_usage
 
 LOOK_S = 5.0
 STALE_S = 90.0  # an older report or look says nothing about the GPUs now

@@ -13,12 +13,21 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from orchestrator.core.group_spec import Roots, group_spec
-from orchestrator.core.model import Attempt, Job, Node, World
-from orchestrator.core.warm_ups import Site, WarmUp, Workload, choose_warm_ups, find_free_nodes, find_jobs, list_requests, workload_of
-from orchestrator.jobs.secrets import JobSecrets
+from orchestrator.core.lifecycle.group_spec import Roots, group_spec
+from orchestrator.core.model.entities import Attempt, Job, Node, World
+from orchestrator.core.placement.warm_ups import (
+    Site,
+    WarmUp,
+    Workload,
+    choose_warm_ups,
+    find_free_nodes,
+    find_jobs,
+    list_requests,
+    workload_of,
+)
 from orchestrator.loop.executor import WithUser
 from orchestrator.ports import WarmUps
+from orchestrator.services.secrets import JobSecrets
 from workers.contract.health import HealthReport
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.workers.local_ranks import end_warm_launchers, ranked
-from workers.agent.warm_launchers import WarmLauncher
+from workers.launchers.warm_launchers import WarmLauncher
 
 TRAINS = """
 import torch

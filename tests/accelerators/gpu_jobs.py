@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from keepstep.accelerators.presence import given_variable
+from keepstep.frameworks.gpu_presence import given_variable
 from tests.workers.local_agents import NO_SECRETS, led, led_spec
 from workers.contract.messages import RankReport
 from workers.contract.secrets import Secrets

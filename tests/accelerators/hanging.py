@@ -9,7 +9,7 @@ from tests.accelerators.devices import FOUR_GPUS, PROGRAMS
 from tests.workers.local_ranks import ranked
 from workers.contract.agent_messages import Collective
 from workers.evidence.stacks import take_stacks
-from workers.policy.hangs import Silence, is_certain, judge_hang
+from workers.policy.diagnosis.hang_proof import Silence, is_certain, judge_hang
 
 
 async def prove_hang(home: Path, env: dict[str, str], command: str = "python case.py") -> Collective:

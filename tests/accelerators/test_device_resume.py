@@ -12,7 +12,7 @@ import pytest
 
 import keepstep
 from keepstep.protocol.notes import notes
-from keepstep.rank.fingerprints import Entry, Kind, from_log
+from keepstep.rank.reporting.fingerprints import Entry, Kind, from_log
 from tests.accelerators.devices import PROGRAMS
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import staged, store_checkpoint

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.accelerators.vendors import AMD
-from keepstep.launcher.started_device import started_device
+from keepstep.launcher.preload.started_device import started_device
 from tests.accelerators.devices import SIMULATED
 from tests.accelerators.forks import TRAINS, add_plugin, run_job, warm_launcher
 from workers.contract.health import Usage

@@ -17,11 +17,11 @@ from keepstep.frameworks.registry import ABORTED_BY_JAX
 from keepstep.protocol.report import ErrorReport
 from tests.workers.make import NOW, PEER_GONE, change_group, ended, error, group, look, rank, spec, status
 from workers.contract.messages import FollowUp, Outcome, RankReport
-from workers.logs.last_words import LastWords
-from workers.policy.gpu_faults import MEANINGS
-from workers.policy.group import Stage
+from workers.logs.fatal_lines import LastWords
+from workers.policy.diagnosis.gpu_faults import MEANINGS
+from workers.policy.diagnosis.verdict import judge, secondary
+from workers.policy.model.group import Stage
 from workers.policy.restart import decide_group
-from workers.policy.verdict import judge, secondary
 
 RECORDED = Path(__file__).parent / "recorded"
 HARDWARE, NETWORK = ("infrastructure", "hardware"), ("infrastructure", "network")

@@ -9,9 +9,9 @@ import pytest
 
 from tests.accelerators.devices import PROGRAMS, SIMULATED
 from tests.keepstep.warm import Warm
-from workers.agent.tcp_ports import PortBlock
 from workers.health.check_runner import LOOPBACK, CheckRunner, Rendezvous
-from workers.health.files import load_config
+from workers.health.config_files import load_config
+from workers.network.tcp_ports import PortBlock
 
 pytestmark = pytest.mark.slow
 

@@ -11,10 +11,10 @@ import torch
 from safetensors.torch import load_file
 
 import keepstep
-from keepstep.frameworks.pytorch.sharded import fit, node_of
-from keepstep.snapshot.shards import SUBCLASS
-from keepstep.snapshot.stored import CheckpointWarning
-from keepstep.snapshot.tree import StateError
+from keepstep.frameworks.pytorch.state.sharded import fit, node_of
+from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning
+from keepstep.state.shards import SUBCLASS
+from keepstep.state.tree import StateError
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.subclasses import Quantized, Recipe, Rounding, Wrapped
 from tests.keepstep.frameworks.torch_runs import torch_run

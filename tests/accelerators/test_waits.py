@@ -8,8 +8,8 @@ import pytest
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.metric_buffer import HEADER, NAME, VALUE, VALUES_AT
-from keepstep.snapshot.slots import holdings
+from keepstep.rank.reporting.metric_buffer import HEADER, NAME, VALUE, VALUES_AT
+from keepstep.snapshot.formats.slots import holdings
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.waits import check_download, check_steps_do_not_wait, check_trace, train_in_background
 from tests.keepstep.restored import read_snapshot

@@ -18,22 +18,23 @@ import pytest
 import typer.main
 import uvicorn
 
+from api.http import connections
 from api.pages import app as pages
-from api.server import connections, credentials
+from api.security import credentials
+from api.security.single_sign_on import Provider
 from api.server.app import create_app
-from api.server.single_sign_on import Provider
 from keepstep.cli.main import add_server_commands
 from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import SqlLeases
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.bootstrap import Control, assemble
-from orchestrator.core.model import GroupView, Node
+from orchestrator.core.model.entities import GroupView, Node
 from orchestrator.errors import Unavailable
-from orchestrator.people.job_users import JobUsers
+from orchestrator.services.accounts.job_users import JobUsers
 from orchestrator.settings import load, secrets_keys
-from workers.checkpoint.confinement import acting_as_job_users
 from workers.contract.group_spec import GroupSpec
 from workers.contract.secrets import Secrets
+from workers.storage.confinement import acting_as_job_users
 from workers.system.clock import SteadyClock
 
 TOKEN = "test-token-of-enough-length"

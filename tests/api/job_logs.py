@@ -9,9 +9,9 @@ from typing import Any
 
 from keepstep.client.transport import StreamEvent, Transport
 from orchestrator.core.actions import JobStep
-from orchestrator.core.states import JobState
+from orchestrator.core.model.states import JobState
 from tests.api.conftest import TOKEN, Running
-from workers.logs.times import RECORD
+from workers.logs.timestamps import RECORD
 
 
 class Logs:

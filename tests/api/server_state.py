@@ -8,10 +8,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.writing.writer import SnapshotWriter
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.prices import Price
-from orchestrator.jobs.costs import Costs
+from orchestrator.services.jobs.results.costs import Costs
 from tests.api.conftest import Running
 from workers.checkpoint.writer import commit, write_share
 from workers.contract.messages import CheckpointRecord

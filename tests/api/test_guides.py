@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import keepstep
-from api.server.errors import CODES
+from api.http.errors import CODES
 from docs import generate
-from orchestrator.core.verbs import REFUSALS
+from orchestrator.core.lifecycle.allowed_requests import REFUSALS
 from tests.api.conftest import Running
 
 ROOT = Path(__file__).parents[2]

@@ -87,7 +87,7 @@ def lay(fuse: Fuse) -> None:
 
 
 def drive(folder: Path) -> None:
-    from orchestrator.adapters.ray import driver
+    from orchestrator.adapters.ray.driver import program as driver
 
     lay(Fuse(folder, CALLS[len(BY_THE_SERVER) :], os.getppid()))
     driver.main()
@@ -95,11 +95,11 @@ def drive(folder: Path) -> None:
 
 def serve(folder: Path) -> None:
     from keepstep.cli.main import main
-    from orchestrator.adapters.ray import driver_client
+    from orchestrator.adapters.ray.driver import client
 
     fuse = Fuse(folder, BY_THE_SERVER, os.getpid())
     DefaultDialect.do_commit = fuse.around("commit", DefaultDialect.do_commit)  # type: ignore[method-assign]
-    driver_client.PROGRAM = [__file__, str(folder), "--driver"]
+    client.PROGRAM = [__file__, str(folder), "--driver"]
     main()
 
 

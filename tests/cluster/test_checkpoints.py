@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.process_tree import os_state
-from keepstep.snapshot.slots import pinned_steps
+from keepstep.snapshot.formats.slots import pinned_steps
+from keepstep.system.process_tree import os_state
 from workers.system.processes import SHARED
 
 from .conftest import Server, wait_for

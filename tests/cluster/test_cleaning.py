@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.ray import cluster_record, embedded_cluster, session
+from orchestrator.adapters.ray import session
+from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
 from tests.cluster.conftest import agent_of, kill, running, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

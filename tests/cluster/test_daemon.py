@@ -18,9 +18,10 @@ import psutil
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray import cluster_processes, cluster_record, embedded_cluster, session
+from orchestrator.adapters.ray import session
+from orchestrator.adapters.ray.cluster import cluster_processes, cluster_record, embedded_cluster
 from orchestrator.adapters.ray.connection import RayCluster
-from orchestrator.core.model import NodeState
+from orchestrator.core.model.entities import NodeState
 from orchestrator.errors import Unavailable
 from tests.cluster.conftest import wait_for
 
@@ -145,7 +146,7 @@ def test_its_processes_are_detached_from_the_servers_terminal(cluster: cluster_r
 # Deaf to SIGTERM, in a session of its own, and without a parent soon; the actor has made files in folders of the cluster too.
 DEAF_CHILD = """
 import subprocess
-from orchestrator.adapters.ray import cluster_record
+from orchestrator.adapters.ray.cluster import cluster_record
 
 @ray.remote(num_cpus=0)
 class Parent:
@@ -217,7 +218,10 @@ def test_a_lost_node_stays_in_view(cluster: cluster_record.Cluster, nodes: RayCl
 
 
 def test_a_start_that_was_killed_midway_can_be_stopped(tmp_path: Path) -> None:
-    program = "import sys; from pathlib import Path; from orchestrator.adapters.ray.embedded_cluster import start; start(Path(sys.argv[1]))"
+    program = (
+        "import sys; from pathlib import Path; from orchestrator.adapters.ray.cluster.embedded_cluster import start; "
+        "start(Path(sys.argv[1]))"
+    )
     with subprocess.Popen([sys.executable, "-c", program, str(tmp_path)]) as starter:
         while (cluster := cluster_record.load_cluster(tmp_path)) is None or not _marked(cluster):
             time.sleep(0.02)

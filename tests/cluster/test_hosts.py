@@ -15,7 +15,7 @@ from functools import partial
 import psutil
 import pytest
 
-from orchestrator.core.scheduling.returning import REJOIN_S
+from orchestrator.core.placement.snapshot_affinity import REJOIN_S
 from tests.cluster.conftest import SCRIPTS, Job, Server, wait_for
 from tests.cluster.deployed import BUCKET, STATE_DIR, Deployed
 from tests.cluster.disturbing import without_copy

@@ -12,7 +12,7 @@ import pytest
 
 from keepstep import Client
 from keepstep.client.errors import ApiError
-from keepstep.launcher.process_tree import os_state
+from keepstep.system.process_tree import os_state
 from tests.cluster.conftest import KEEPSTEP, Server, wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

@@ -15,7 +15,7 @@ from sqlalchemy import delete
 from orchestrator.adapters.db.engine import open_engine, writing
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import JOBS
-from orchestrator.adapters.ray import cluster_record, embedded_cluster
+from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
 from tests.cluster.conftest import Job, Server, wait_for
 from tests.cluster.inspecting import ray_view
 from workers.system.processes import MARK

@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from keepstep.client.client import Client
-from keepstep.snapshot.cgroups import memory_folder
+from keepstep.system.cgroups import memory_folder
 from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server, agent_of, kill, running_for_users, wait_for
 from tests.users import needs_root
 from workers.agent.copy_holder import MEMORY_FACTOR

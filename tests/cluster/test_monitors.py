@@ -12,14 +12,15 @@ from pathlib import Path
 import psutil
 import pytest
 
-from keepstep.launcher.process_tree import os_state
-from orchestrator.adapters.ray import driver_client, embedded_cluster
+from keepstep.system.process_tree import os_state
+from orchestrator.adapters.ray.cluster import embedded_cluster
 from orchestrator.adapters.ray.connection import connected
+from orchestrator.adapters.ray.driver import client
 from orchestrator.adapters.ray.monitor_client import MonitorClient, monitors_of
 from orchestrator.settings import load
 from tests.cluster.conftest import SCRIPTS, wait_for
 from workers.contract.health import CheckLevel, CheckStatus, Condition, HealthReport
-from workers.health.files import EXAMPLES
+from workers.health.config_files import EXAMPLES
 from workers.system.processes import CLUSTER_MARK
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -124,7 +125,7 @@ def test_a_frozen_monitor_is_replaced_and_unwanted_ones_end(installation: Instal
     def silent() -> list[str]:
         return [one.action for one in installation.reports()["local-1"].conditions if one.type == "MonitorSilent"]
 
-    monkeypatch.setattr(driver_client, "PROGRAM", ["-P", str(SCRIPTS / "impatient_driver.py"), str(installation.folder)])
+    monkeypatch.setattr(client, "PROGRAM", ["-P", str(SCRIPTS / "impatient_driver.py"), str(installation.folder)])
     impatient = installation.folder / "impatient"
     with installation.serving():
         frozen = installation.monitor("local-1")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.snapshot.slots import read_header
+from keepstep.snapshot.formats.slots import read_header
 from tests.cluster.conftest import Job, Server, char_lm, kill, weights
 from workers.system.processes import SHARED
 

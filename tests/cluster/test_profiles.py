@@ -11,7 +11,7 @@ import pytest
 
 from keepstep import Client
 from keepstep.client.errors import ApiError
-from orchestrator.adapters.ray.cluster_record import temporary_files
+from orchestrator.adapters.ray.cluster.cluster_record import temporary_files
 from tests.cluster.conftest import KEEPSTEP, Job, Server
 
 pytestmark = [pytest.mark.cluster, pytest.mark.exhaustive]

@@ -15,7 +15,7 @@ from typing import Any
 import httpx
 import pytest
 
-from orchestrator.adapters.ray import cluster_record, embedded_cluster
+from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
 from tests.machine_speed import stretch_by_load
 from tests.orchestrator.store.conftest import PostgresServer
 

@@ -18,8 +18,8 @@ import pytest
 
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.ray import cluster_record, embedded_cluster
-from orchestrator.core.states import JobState
+from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
+from orchestrator.core.model.states import JobState
 from workers.system.processes import CLUSTER_MARK
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]

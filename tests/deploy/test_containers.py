@@ -18,7 +18,7 @@ import pytest
 import yaml
 from packaging.requirements import Requirement
 
-from api.server.routes import health
+from api.rest.routes import health
 from orchestrator.settings import Settings
 
 ROOT = Path(__file__).parents[2]

@@ -21,15 +21,16 @@ import torch
 import xxhash
 
 import keepstep
-from keepstep.frameworks.attributes.tracking import Attributes
-from keepstep.snapshot.blocks import sums_size
-from keepstep.snapshot.format import MANIFEST
-from keepstep.snapshot.reader import open_copies
-from keepstep.snapshot.saved_arrays import loaded
-from keepstep.snapshot.shards import sharded
-from keepstep.snapshot.tar import tar_members
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.integrations.trainers.attribute_tracking import Attributes
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.blocks import sums_size
+from keepstep.snapshot.formats.checkpoint_format import MANIFEST
+from keepstep.snapshot.formats.tar import tar_members
+from keepstep.snapshot.reading.reader import open_copies
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.saved_arrays import loaded
+from keepstep.state.shards import sharded
+from keepstep.state.tree import StateError
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_value, seeded
 from tests.fuzz.side_effects import watch_side_effects
 from tests.keepstep.local_runs import store_checkpoint

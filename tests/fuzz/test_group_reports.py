@@ -9,14 +9,14 @@ from typing import Any
 
 from pydantic_core import to_jsonable_python
 
-from api.server.answers.jobs import attempt_answer, checkpoint_answer, event_answer, incident_answer, rank_answer
+from api.rest.serializers.jobs import attempt_answer, checkpoint_answer, event_answer, incident_answer, rank_answer
 from keepstep.protocol.report import RankPhase, StepTimes
 from keepstep.reasons import Reason
 from orchestrator.adapters.db.store import _require_readable
 from orchestrator.core.actions import JobStep
-from orchestrator.core.model import Attempt, Checkpoint, GroupView, Job, Presence, World
+from orchestrator.core.lifecycle.report_validation import validate_views
+from orchestrator.core.model.entities import Attempt, Checkpoint, GroupView, Job, Presence, World
 from orchestrator.core.plan import plan
-from orchestrator.core.report_validation import validate_views
 from tests.api.conftest import Running, cluster, server  # noqa: F401 (fixtures)
 from tests.api.pages.conftest import Visitor, visitor  # noqa: F401
 from tests.fuzz.mutations import input_counts, mutate_value, seeded

@@ -10,17 +10,17 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from api.server.answers.times import log_time
+from api.http.timestamps import log_time
 from orchestrator.adapters.storage import logs
 from orchestrator.errors import Refused
-from orchestrator.jobs.files import JobFiles
-from orchestrator.jobs.metric_history import MetricHistory
+from orchestrator.services.jobs.results.files import JobFiles
+from orchestrator.services.jobs.results.metric_history import MetricHistory
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_json, seeded
-from workers.checkpoint.storage import open_folder
 from workers.files.index import Index, Version
-from workers.logs.times import RECORD
+from workers.logs.timestamps import RECORD
 from workers.metrics import segment
 from workers.metrics.series import coarsen, from_values
+from workers.storage.folders import open_folder
 
 
 def write_file(path: Path, data: bytes) -> None:

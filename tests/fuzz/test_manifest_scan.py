@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import xxhash
 
-from keepstep.snapshot.format import MANIFEST, FileEntry, Manifest, parse_manifest
-from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.formats.checkpoint_format import MANIFEST, FileEntry, Manifest, parse_manifest
+from keepstep.state.tree import StateError
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_value, seeded
 from workers.checkpoint import manifest_scan
-from workers.checkpoint.imported import PackedFolder
+from workers.checkpoint.external_checkpoints import PackedFolder
 
 RELEASES = Path(__file__).parents[1] / "releases"
 

@@ -14,15 +14,15 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import NOTE_REASONS, notes
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import _AT_METRICS, _AT_RING, _AT_TIMES, StatusPage
-from keepstep.rank.errors import read_error
+from keepstep.rank.reporting.errors import read_error
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_json, seeded
 from tests.workers import make
-from workers.agent.launcher_link import read_report
-from workers.agent.rank_reports import Window
-from workers.agent.watched_rank import WatchedRank
+from workers.agent.ranks.rank_reports import Window
+from workers.agent.ranks.watched_rank import WatchedRank
 from workers.contract.messages import GroupReport
-from workers.coordinator.shell import Shell
-from workers.policy.group import Stage
+from workers.coordinator.decision_loop import Shell
+from workers.launchers.launcher_link import read_report
+from workers.policy.model.group import Stage
 
 METRICS = [{"loss": 0.5, "lr": 0.001}, {"loss": 2}]
 

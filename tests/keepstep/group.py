@@ -13,7 +13,7 @@ from typing import Any
 from keepstep.frameworks.registry import strategy_of
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.disguises import choose_program
-from workers.agent.tcp_ports import ReservedPorts
+from workers.network.tcp_ports import ReservedPorts
 
 PROGRAMS = Path(__file__).parent / "programs"
 CLEAN = {key: value for key, value in os.environ.items() if not key.startswith("KEEPSTEP_")}

@@ -11,7 +11,7 @@ from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
-from keepstep.snapshot.slots import Part, headers
+from keepstep.snapshot.formats.slots import Part, headers
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.writer import commit, write_share
 

@@ -13,19 +13,20 @@ from typing import Any
 
 import numpy as np
 
-from keepstep.snapshot.neighbor import InboxAddress
-from keepstep.snapshot.slots import Header, Part, holdings, read_header, slot_path
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.slots import Header, Part, holdings, read_header, slot_path
+from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_snapshot
 from tests.workers.make import group, look, spec, status
 from tests.workers.state.ports import listening
-from workers.agent.state_fetch import StateFetch
+from workers.agent.state.state_fetch import StateFetch
 from workers.contract.agent_messages import AgentStatus, RestoreOrder
 from workers.contract.group_spec import GroupSpec
-from workers.policy.group import Group, Stage
-from workers.policy.locating import plan_fetches, without_storage
-from workers.policy.observation import AgentSeen, Observation
-from workers.state.copies import copies, keep_own
+from workers.policy.model.group import Group, Stage
+from workers.policy.model.observation import AgentSeen, Observation
+from workers.policy.snapshots.restore_plan import plan_fetches, without_storage
+from workers.replication.copies import copies, keep_own
 
 PER_NODE = 2
 GENERATION = 3

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.snapshot.layout import extents
-from keepstep.snapshot.reader import Restored, open_copies, open_snapshot
-from keepstep.snapshot.saved_arrays import loaded
+from keepstep.snapshot.formats.layout import extents
+from keepstep.snapshot.reading.reader import Restored, open_copies, open_snapshot
+from keepstep.state.saved_arrays import loaded
 
 
 def copied(state: Restored) -> Restored:

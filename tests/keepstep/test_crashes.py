@@ -11,7 +11,7 @@ import pytest
 from keepstep.patches.patch import Patch
 from keepstep.protocol.node_files import read_rank_file
 from keepstep.protocol.sanitizing import cut_text, parse_json
-from keepstep.rank.crashes import is_crash
+from keepstep.rank.reporting.crashes import is_crash
 
 PATCH = Patch("library.test", "test", {"library": "missing"}, optional=True)
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from keepstep.data import Batches
-from keepstep.snapshot.tree import StateError
+from keepstep.state.tree import StateError
 
 
 def epoch(length: int, batch: int, ranks: int, number: int = 0, **kw: Any) -> list[list[list[int]]]:

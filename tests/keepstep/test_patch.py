@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 import keepstep
-from keepstep.launcher.warm_rules import refusal
+from keepstep.launcher.warm.rules import refusal
 from keepstep.patches import list_patches
 from keepstep.patches.patch import OPTIONAL_PATCHES_VARIABLE, Patch, PatchMismatch
-from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec.job_spec import JobSpec
 from tests.keepstep.local_runs import note_texts
 from tests.private_names import find_private_names
 

@@ -15,7 +15,7 @@ from keepstep.frameworks.base import Prepared
 from keepstep.probe.files import measure_files
 from keepstep.probe.network import measure_network
 from keepstep.protocol.trial_facts import FACTS_MARK, PROBE_MARK, Probe, TrialFacts, combine_probes, read_facts, read_probe, to_line
-from keepstep.snapshot.room import free_bytes
+from keepstep.system.free_memory import free_bytes
 from tests.keepstep.warm import Warm
 from tests.machine_speed import limit_cpu_time
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.rank.agreement import LAG_STEPS, Agreement, LocalStore
-from keepstep.snapshot.format import age_key, folder_name, parse_name
-from keepstep.snapshot.interval import SnapshotInterval, decides_at, smallest_interval
-from workers.policy.checkpoint_interval import FIRST_S, LEAST_S, MOST_S, PRIOR_S, auto_interval, mean_time_between_failures
-from workers.policy.checkpoint_retention import to_remove
+from keepstep.common.network.agreement import LAG_STEPS, Agreement, LocalStore
+from keepstep.snapshot.formats.checkpoint_format import age_key, folder_name, parse_name
+from keepstep.snapshot.writing.interval import SnapshotInterval, decides_at, smallest_interval
+from workers.policy.checkpoints.interval import FIRST_S, LEAST_S, MOST_S, PRIOR_S, auto_interval, mean_time_between_failures
+from workers.policy.checkpoints.retention import to_remove
 
 
 @pytest.mark.parametrize(

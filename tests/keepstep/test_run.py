@@ -18,15 +18,15 @@ import numpy as np
 import pytest
 import torch
 
+from keepstep.common.network.agreement import Agreement, LocalStore
 from keepstep.data import Batches
 from keepstep.frameworks.plain import Plain
 from keepstep.frameworks.pytorch.adapter import Torch
 from keepstep.protocol.rank_config import BadEnvironment, read_environment
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.agreement import Agreement, LocalStore
 from keepstep.run import Run
-from keepstep.snapshot.slots import holdings
-from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.formats.slots import holdings
+from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import plain_run, resumed_run
 from workers.checkpoint.catalog import catalog
 from workers.checkpoint.writer import commit, write_share
@@ -253,7 +253,7 @@ def test_torchruns_variables_place_a_rank_without_keepstep() -> None:
 
 @pytest.mark.slow
 def test_importing_workers_imports_no_framework() -> None:
-    code = "import sys, workers, keepstep.run, workers.checkpoint.catalog, workers.checkpoint.writer, keepstep.snapshot.slots;"
+    code = "import sys, workers, keepstep.run, workers.checkpoint.catalog, workers.checkpoint.writer, keepstep.snapshot.formats.slots;"
     code += "print([m for m in ('ray','torch','tensorflow','keras','jax','sqlalchemy','fastapi','pydantic') if m in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"

@@ -13,12 +13,12 @@ from typing import Any
 import numpy as np
 import pytest
 
+from keepstep.common.script_loops import find_step_loops
+from keepstep.common.user_code import Call, is_user_file
 from keepstep.data import Batches
 from keepstep.protocol.notes import notes
-from keepstep.rank.loops import find_step_loops
-from keepstep.rank.user_code import Call, is_user_file
-from keepstep.snapshot.slots import holdings
-from keepstep.stages.keys import StageKey
+from keepstep.snapshot.formats.slots import holdings
+from keepstep.state.stage_keys import StageKey
 from tests.keepstep.disguises import disguise
 from tests.keepstep.local_runs import plain_run, resumed_run
 

@@ -19,7 +19,7 @@ from keepstep.protocol.messages import MESSAGE_BYTES, Exited, Kill, LauncherConf
 from keepstep.protocol.status_page import StatusPage
 from tests.keepstep.disguises import choose_program
 from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, lines
-from workers.agent.tcp_ports import ReservedPorts
+from workers.network.tcp_ports import ReservedPorts
 from workers.preparation.runtime import NODE_RUNTIME
 
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from keepstep.protocol.report import StepTimes
-from orchestrator.core.bottleneck import Bottleneck, find_bottleneck
-from orchestrator.core.model import Attempt
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import AttemptState
+from orchestrator.core.insights.bottleneck import Bottleneck, find_bottleneck
+from orchestrator.core.model.entities import Attempt
+from orchestrator.core.model.states import AttemptState
+from orchestrator.core.spec.job_spec import JobSpec
 from workers.contract.messages import RankReport, RankState
 
 

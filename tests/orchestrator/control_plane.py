@@ -9,29 +9,29 @@ from typing import Any
 
 from cryptography.fernet import Fernet
 
-from orchestrator.adapters.db.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import SqlLeases
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model import Job
-from orchestrator.core.scheduling.contenders import Rules
-from orchestrator.jobs.checkpoint_inventory import Inventory
-from orchestrator.jobs.costs import Costs
-from orchestrator.jobs.deletion import DeletionService
-from orchestrator.jobs.drills import DrillService
-from orchestrator.jobs.inputs import InputChecks
-from orchestrator.jobs.measurements import Measurements
-from orchestrator.jobs.planning import JobPlanner
-from orchestrator.jobs.references import DataReferences
-from orchestrator.jobs.secrets import JobSecrets
-from orchestrator.jobs.service import Service
-from orchestrator.jobs.submission import SubmissionService
-from orchestrator.jobs.validation import SpecValidator
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.workloads import Rules
 from orchestrator.loop.cost_pass import CostPass
-from orchestrator.loop.observer import Observer
+from orchestrator.loop.experiment_loop import SetLoop
 from orchestrator.loop.reconciler import Reconciler
-from orchestrator.loop.set_loop import SetLoop
+from orchestrator.services.jobs.checkpoint_inventory import Inventory
+from orchestrator.services.jobs.deletion import DeletionService
+from orchestrator.services.jobs.drills import DrillService
+from orchestrator.services.jobs.inputs import InputChecks
+from orchestrator.services.jobs.planning import JobPlanner
+from orchestrator.services.jobs.references import DataReferences
+from orchestrator.services.jobs.results.costs import Costs
+from orchestrator.services.jobs.results.measurements import Measurements
+from orchestrator.services.jobs.service import Service
+from orchestrator.services.jobs.submission import SubmissionService
+from orchestrator.services.jobs.validation import SpecValidator
+from orchestrator.services.observer import Observer
+from orchestrator.services.secrets import JobSecrets
 from tests.orchestrator.make import ROOTS, spec
 from tests.simulation.clock import Dice, SimClock, at_once
 from tests.simulation.cluster import SimCluster

@@ -6,14 +6,14 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from orchestrator.core.actions import Action, CreateGroup, EndGroup, JobStep, RemoveGroup
-from orchestrator.core.lifecycle import decide_job
-from orchestrator.core.model import Attempt, GroupView, Job, Node, World
-from orchestrator.core.resources import CPUS, GPUS, MEMORY
+from orchestrator.core.lifecycle.transitions import decide_job
+from orchestrator.core.model.entities import Attempt, GroupView, Job, Node, World
+from orchestrator.core.model.resources import CPUS, GPUS, MEMORY
+from orchestrator.core.model.states import AttemptState, Desired
+from orchestrator.core.model.states import AttemptState as A
+from orchestrator.core.model.states import JobState as S
+from orchestrator.core.placement.queue import decide_queue
 from orchestrator.core.scheduling.pool import NodeRoom
-from orchestrator.core.scheduling.queue import decide_queue
-from orchestrator.core.states import AttemptState, Desired
-from orchestrator.core.states import AttemptState as A
-from orchestrator.core.states import JobState as S
 from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, node, seen
 from workers.contract.messages import GroupPhase, NodePlace, Outcome
 

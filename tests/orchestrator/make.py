@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from orchestrator.core.absence import Absence, Missing
-from orchestrator.core.group_spec import Roots
-from orchestrator.core.model import Attempt, GroupView, Job, Node, NodeState, Presence
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.lifecycle.group_spec import Roots
+from orchestrator.core.model.absence import Absence, Missing
+from orchestrator.core.model.entities import Attempt, GroupView, Job, Node, NodeState, Presence
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.principal import first_admin
 from workers.contract.messages import GroupPhase, GroupReport, NodePlace
 

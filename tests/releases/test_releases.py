@@ -13,7 +13,7 @@ import pytest
 import keepstep
 from orchestrator import backups, maintenance
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.storage.home import require_home
+from orchestrator.adapters.storage.location_check import require_home
 from orchestrator.settings import Settings
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.orchestrator.store.conftest import PostgresServer, postgres  # noqa: F401, a fixture for here too

@@ -9,11 +9,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 
+from keepstep.protocol.peer_address import InboxAddress
 from keepstep.protocol.replicas import ReplicaDigest
 from keepstep.protocol.report import ErrorReport, RankPhase, Source, StepTimes
 from keepstep.protocol.verification import SketchHeader, StepVerdict, Verification
-from keepstep.snapshot.neighbor import InboxAddress
-from keepstep.snapshot.slots import StoredSnapshot
+from keepstep.snapshot.formats.slots import StoredSnapshot
 from workers.agent.coordinator_state import Kept
 from workers.contract.agent_messages import (
     AgentStatus,
@@ -38,8 +38,8 @@ from workers.contract.agent_messages import (
 )
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import RankReport, RankState
-from workers.policy.lost_nodes import RANKS_END_S
-from workers.policy.observation import AgentSeen
+from workers.policy.membership.lost_nodes import RANKS_END_S
+from workers.policy.model.observation import AgentSeen
 
 GLOO = ErrorReport("RuntimeError", "Connection closed by peer", "", "train.py:3 in step")
 BUG = ErrorReport("ValueError", "a bug", "", "train.py:9 in step")

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from orchestrator.adapters.db.ledger import SqlLedger
+from orchestrator.adapters.db.repositories.ledger import SqlLedger
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.booking import HOLDING, UNWATCHED_START_S
-from orchestrator.core.ledger.periods import Buckets, added
 from orchestrator.core.ledger.totals import Selection
-from orchestrator.core.model import Attempt
+from orchestrator.core.model.entities import Attempt
+from orchestrator.core.model.periods import Buckets, added
 from tests.simulation.checks import Violation
 from tests.simulation.cluster import Key, SimCluster
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from keepstep.snapshot.format import age_key, folder_name
+from keepstep.snapshot.formats.checkpoint_format import age_key, folder_name
 from tests.simulation.agents import SimAgent
 from tests.simulation.clock import Dice
 from tests.simulation.step_logs import StepLogs
@@ -13,7 +13,7 @@ from workers.contract.agent_messages import CheckpointFound, RestoreTestResult
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord
 from workers.contract.protection import Rollback
-from workers.policy.checkpoint_actions import (
+from workers.policy.model.checkpoint_actions import (
     BytesRead,
     DifferenceNamed,
     Failed,

@@ -12,8 +12,8 @@ from typing import Any
 from keepstep.reasons import Reason
 from orchestrator.adapters.db.tables import LEASES
 from orchestrator.core.actions import JobStep
-from orchestrator.core.model import Attempt, Job
-from orchestrator.core.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptState, Desired, JobState
+from orchestrator.core.model.entities import Attempt, Job
+from orchestrator.core.model.states import ATTEMPT_TRANSITIONS, TRANSITIONS, AttemptState, Desired, JobState
 from orchestrator.errors import Unavailable
 from tests.simulation.checkpoint_tasks import Storage
 from tests.simulation.clock import Crash, Dice

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from orchestrator.core.model import Attempt, GroupView, Node, NodeState, Presence, Wish
+from orchestrator.core.model.entities import Attempt, GroupView, Node, NodeState, Presence, Wish
 from orchestrator.core.scheduling.demand import Demand
 from orchestrator.errors import LeaseLost, Unavailable
 from tests.simulation.checkpoint_tasks import Storage
@@ -16,8 +16,8 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant, NodePlace, StaleServer
 from workers.contract.profiles import Profile
 from workers.contract.secrets import Secrets
-from workers.policy.group import Stage
-from workers.policy.observation import Shutdown
+from workers.policy.model.group import Stage
+from workers.policy.model.observation import Shutdown
 
 Key = tuple[str, int]
 NODE_CPUS = 4.0

@@ -15,26 +15,26 @@ from orchestrator.adapters.db.schema import upgrade
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.adapters.vault import FernetVault
-from orchestrator.core.group_spec import Roots
-from orchestrator.core.model import Job
-from orchestrator.core.scheduling.contenders import Rules
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import AttemptState, Desired, JobState
+from orchestrator.core.lifecycle.group_spec import Roots
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.core.model.workloads import Rules
+from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.errors import Refused, Unavailable
-from orchestrator.jobs.checkpoint_inventory import Inventory
-from orchestrator.jobs.costs import Costs
-from orchestrator.jobs.deletion import DeletionService
-from orchestrator.jobs.inputs import InputChecks
-from orchestrator.jobs.planning import JobPlanner
-from orchestrator.jobs.references import DataReferences
-from orchestrator.jobs.secrets import JobSecrets
-from orchestrator.jobs.service import Service
-from orchestrator.jobs.submission import SubmissionService
-from orchestrator.jobs.validation import SpecValidator
 from orchestrator.loop.leadership import Leadership
 from orchestrator.loop.node_pass import NodePass
-from orchestrator.loop.observer import Observer
 from orchestrator.loop.reconciler import Reconciler
+from orchestrator.services.jobs.checkpoint_inventory import Inventory
+from orchestrator.services.jobs.deletion import DeletionService
+from orchestrator.services.jobs.inputs import InputChecks
+from orchestrator.services.jobs.planning import JobPlanner
+from orchestrator.services.jobs.references import DataReferences
+from orchestrator.services.jobs.results.costs import Costs
+from orchestrator.services.jobs.service import Service
+from orchestrator.services.jobs.submission import SubmissionService
+from orchestrator.services.jobs.validation import SpecValidator
+from orchestrator.services.observer import Observer
+from orchestrator.services.secrets import JobSecrets
 from tests.simulation.audit import Audit
 from tests.simulation.checks import CheckedStore, Violation, check_labels, check_lost_steps, check_verdict
 from tests.simulation.clock import Crash, Dice, JumpyClock, SimClock, at_once

@@ -16,8 +16,10 @@ from tests.simulation.kept import is_one_history, uses_inheritance
 from workers.contract.agent_messages import CheckpointFound, FetchStatus, LossRise, OutputsResult, StorageStatus
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import GroupReport, NodePlace
-from workers.coordinator.shell import KEEPERS, FollowsState, Shell, patience
-from workers.policy.actions import (
+from workers.coordinator.decision_loop import KEEPERS, FollowsState, Shell, patience
+from workers.policy.checkpoints.checkpointing import committing
+from workers.policy.membership.parity_groups import covered_members
+from workers.policy.model.actions import (
     Action,
     AllowRestore,
     DropSnapshots,
@@ -33,13 +35,11 @@ from workers.policy.actions import (
     TerminateRanks,
     Unstage,
 )
-from workers.policy.checkpoint_actions import Prune, RequestCheckpoint, SaveCheckpoint, SeparateReplicas, Task, Unpin
-from workers.policy.checkpointing import committing
-from workers.policy.group import Group, Stage
-from workers.policy.locating import plan_fetches
-from workers.policy.observation import Observation, Shutdown
-from workers.policy.parity_groups import covered_members
-from workers.policy.saved_group import Found, SavedGroup, Stamp
+from workers.policy.model.checkpoint_actions import Prune, RequestCheckpoint, SaveCheckpoint, SeparateReplicas, Task, Unpin
+from workers.policy.model.group import Group, Stage
+from workers.policy.model.observation import Observation, Shutdown
+from workers.policy.model.saved_group import Found, SavedGroup, Stamp
+from workers.policy.snapshots.restore_plan import plan_fetches
 
 CHECKPOINT_EVERY = 20
 LATE_S = 6.0

@@ -6,7 +6,7 @@ from typing import Any
 
 from sqlalchemy import Engine
 
-from orchestrator.adapters.db.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import SqlLeases
 from orchestrator.core.lease import Lease
 from orchestrator.errors import Unavailable
 from orchestrator.loop.leadership import Leadership

@@ -12,11 +12,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from keepstep.snapshot import slot_rule
-from keepstep.snapshot.slot_rule import Verdict
-from keepstep.snapshot.slots import COMPLETE, INVALID, NOTHING, SLOTS, WRITING, Header
-from workers.state import round_rules
-from workers.state.round_rules import Answer, Call, Root, collected, merged, oldest_usable
+from keepstep.protocol.round_files import Verdict
+from keepstep.snapshot.formats.slots import COMPLETE, INVALID, NOTHING, SLOTS, WRITING, Header
+from keepstep.snapshot.writing import slot_rule
+from workers.replication import round_rules
+from workers.replication.round_rules import Answer, Call, Root, collected, merged, oldest_usable
 
 ROUNDS = 30  # a run lasts about this many
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.scheduling.contenders import Rules
+from orchestrator.core.model.workloads import Rules
 from tests.simulation.driver import ENDLESS, Run
 from tests.simulation.group import CHECKPOINT_EVERY, SimGroup
 

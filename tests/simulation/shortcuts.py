@@ -7,17 +7,17 @@ from dataclasses import replace
 import pytest
 from sqlalchemy import select
 
-from orchestrator.adapters.db.pages import readable
+from orchestrator.adapters.db.results import readable
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, JOBS
-from orchestrator.core import grants
 from orchestrator.core.actions import Plan
-from orchestrator.core.group_spec import Roots
-from orchestrator.core.holds import rests
-from orchestrator.core.model import Attempt, Job, World
+from orchestrator.core.lifecycle.group_spec import Roots
+from orchestrator.core.model.entities import Attempt, Job, World
+from orchestrator.core.model.holds import rests
+from orchestrator.core.model.states import AttemptState, Desired
+from orchestrator.core.placement import grants
+from orchestrator.core.placement.unchanged_jobs import RestingJobs
 from orchestrator.core.plan import plan
-from orchestrator.core.resting import RestingJobs
-from orchestrator.core.states import AttemptState, Desired
 from orchestrator.loop import reconciler
 from tests.simulation.checks import Violation
 

@@ -7,8 +7,8 @@ from itertools import pairwise
 
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import LastStep
-from workers.policy.group import Group, Stage
-from workers.policy.incidents import needs_last_step
+from workers.policy.diagnosis.incidents import needs_last_step
+from workers.policy.model.group import Group, Stage
 
 
 class StepLogs:

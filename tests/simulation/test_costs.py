@@ -9,15 +9,15 @@ import pytest
 
 from api.pages.charts.axes import Scale
 from api.pages.views.timeline import Curve, timeline
-from orchestrator.core import gpu_use
+from orchestrator.core.insights import gpu_use
 from orchestrator.core.ledger import booking
-from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.ledger.totals import FAILURES
+from orchestrator.core.model.periods import HOUR
+from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
-from orchestrator.core.states import JobState
-from orchestrator.jobs.costs import Costs, Ledger
 from orchestrator.loop.node_pass import NodePass
+from orchestrator.services.jobs.results.costs import Costs, Ledger
 from tests.orchestrator.nodes.fleet import PASSED, fault
 from tests.simulation.checks import Violation
 from tests.simulation.clock import at_once

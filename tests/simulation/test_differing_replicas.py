@@ -8,7 +8,7 @@ from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.scenarios import training, trains_again, until
-from workers.policy.replica_state import ReplicaState
+from workers.policy.model.replica_state import ReplicaState
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +54,7 @@ def test_a_difference_that_returns_trains_on_and_the_agreeing_checkpoint_stays(r
 
 
 def test_the_checker_finds_a_mixture(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.policy.replicas.judge_digests", lambda *_: None)
+    monkeypatch.setattr("workers.policy.integrity.replicas.judge_digests", lambda *_: None)
     training(run, nodes=2).bit_flips(1)
     with pytest.raises(Violation, match="never mixes replicas"):
         until(run, lambda: False)

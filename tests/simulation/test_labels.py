@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.node_labels import Selector
+from orchestrator.core.model.node_labels import Selector
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
 from tests.simulation.group import SimGroup

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.core.scheduling.contenders import Rules
-from orchestrator.core.states import JobState
+from orchestrator.core.model.states import JobState
+from orchestrator.core.model.workloads import Rules
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
 from tests.simulation.group import CHECKPOINT_EVERY, SimGroup
 from tests.simulation.scenarios import run as run
 from tests.simulation.scenarios import submit, training, until
 from workers.contract.agent_messages import Lineage
-from workers.policy import restoring
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
+from workers.policy.recovery import restore_choice
 
 pytestmark = pytest.mark.slow
 
@@ -119,7 +119,7 @@ def test_the_same_step_of_another_history_is_not_used(run: Run) -> None:
 
 
 def test_the_checker_finds_mixed_histories(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restoring, "drop_stale", lambda group, seen: ())
+    monkeypatch.setattr(restore_choice, "drop_stale", lambda group, seen: ())
     lose_with_a_stale_node(run)
     with pytest.raises(Violation, match="one history"):
         resumed(run, 2)

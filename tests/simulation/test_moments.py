@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from orchestrator.core.model import Job
-from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import AttemptState, JobState
 from tests.simulation.checks import check_verdict
 from tests.simulation.driver import Run
 from tests.simulation.group import SimGroup
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
 
 STEPS = 70
 LED_AT = 30  # a step after the first checkpoint, which is of step 20

@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 
 from orchestrator.adapters.db import store
-from orchestrator.core import lifecycle
-from orchestrator.core.absence import OVER_AFTER_S, Absence, Missing
-from orchestrator.core.decision import JobDecision
-from orchestrator.core.model import GroupView, Presence
-from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.lifecycle import transitions
+from orchestrator.core.lifecycle.decision import JobDecision
+from orchestrator.core.model.absence import OVER_AFTER_S, Absence, Missing
+from orchestrator.core.model.entities import GroupView, Presence
+from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.loop import leadership
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import training, until
-from workers.policy import lineup, lost_nodes
+from workers.policy.membership import active_nodes, lost_nodes
 
 SEEDS = 200
 Patch = Callable[[pytest.MonkeyPatch], None]
@@ -29,8 +29,8 @@ def removal_is_not_awaited(patch: pytest.MonkeyPatch) -> None:
     def removing(d: JobDecision, view: GroupView, removed: bool, problem: str | None) -> None:
         real(d, replace(view, presence=Presence.ABSENT), True, problem)
 
-    real = lifecycle._removing
-    patch.setattr(lifecycle, "_removing", removing)
+    real = transitions._removing
+    patch.setattr(transitions, "_removing", removing)
 
 
 def silence_is_death(patch: pytest.MonkeyPatch) -> None:
@@ -39,8 +39,8 @@ def silence_is_death(patch: pytest.MonkeyPatch) -> None:
             view = replace(view, presence=Presence.ABSENT, absence=Absence(Missing.GROUP))
         return real(job, attempt, view, *rest)
 
-    real = lifecycle.decide_job
-    patch.setattr(lifecycle, "decide_job", decide)
+    real = transitions.decide_job
+    patch.setattr(transitions, "decide_job", decide)
     patch.setitem(OVER_AFTER_S, Missing.GROUP, 0.0)
 
 
@@ -56,12 +56,12 @@ def a_clock_tells_for_how_long(patch: pytest.MonkeyPatch) -> None:
         absence = view.absence and replace(view.absence, for_s=max(view.absence.for_s, d.now - since))
         return real(d, replace(view, absence=absence))
 
-    real = lifecycle._is_over
-    patch.setattr(lifecycle, "_is_over", is_over)
+    real = transitions._is_over
+    patch.setattr(transitions, "_is_over", is_over)
 
 
 def a_lost_attempt_ends_the_job(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(lifecycle, "relaunch", lambda d: d.job_is(JobState.FAILED, "BudgetSpent", "", ended_at=d.now))
+    patch.setattr(transitions, "relaunch", lambda d: d.job_is(JobState.FAILED, "BudgetSpent", "", ended_at=d.now))
 
 
 def the_database_takes_an_old_fence(patch: pytest.MonkeyPatch) -> None:
@@ -74,7 +74,7 @@ def a_lost_node_is_replaced_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 def every_job_may_shrink(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(lineup, "sizes", lambda group: list(range(group.spec.resources.nodes, 0, -1)))
+    patch.setattr(active_nodes, "sizes", lambda group: list(range(group.spec.resources.nodes, 0, -1)))
 
 
 TWO_COPIES = "one live group|nothing is left behind|a suspended job has no group"

@@ -7,17 +7,17 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.model import Job
-from orchestrator.core.projects import Project
-from orchestrator.core.scheduling.contenders import Rules
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.spec_errors import InvalidSpec
-from orchestrator.core.states import JobState
-from orchestrator.core.without_group import run_limit
+from orchestrator.core.lifecycle.inactive_jobs import run_limit
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.projects import Project
+from orchestrator.core.model.states import JobState
+from orchestrator.core.model.workloads import Rules
+from orchestrator.core.spec.errors import InvalidSpec
+from orchestrator.core.spec.job_spec import JobSpec
 from tests.simulation.driver import ENDLESS, Run
 from tests.simulation.group import SimGroup
 from tests.simulation.scenarios import submit, training, trains_again, until
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
 
 pytestmark = pytest.mark.slow
 
@@ -274,8 +274,8 @@ def test_a_measured_switch_lengthens_the_minimum_run_and_a_victim_keeps_its_age(
 
 @pytest.mark.parametrize("meanwhile", ["trains", "waits", "is suspended"])
 def test_a_job_without_storage_makes_room_in_the_end(run: Run, monkeypatch: pytest.MonkeyPatch, meanwhile: str) -> None:
-    for name, seconds in {"scheduling.turns.EXCUSED_S": 25, "scheduling.turns.REFUSED_S": 15, "lifecycle.FINAL_SAVE_S": 1}.items():
-        monkeypatch.setattr(f"orchestrator.core.{name}", seconds)
+    for name, seconds in {"preemptibility.EXCUSED_S": 25, "preemptibility.REFUSED_S": 15, "transitions.FINAL_SAVE_S": 1}.items():
+        monkeypatch.setattr(f"orchestrator.core.lifecycle.{name}", seconds)
     group, began = training(run, nodes=2), run.clock.now()
     run.cluster.storage.away_until = began + 3600
     if meanwhile == "waits":

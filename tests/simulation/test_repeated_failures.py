@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.pauses import is_long_pause
-from orchestrator.core.states import JobState
+from orchestrator.core.lifecycle.pauses import is_long_pause
+from orchestrator.core.model.states import JobState
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import run, training, trains_again, until
 from workers.policy import restart
-from workers.policy.causes import Cause
-from workers.policy.failing import launch_timeout
+from workers.policy.model.causes import Cause
+from workers.policy.recovery.on_failure import launch_timeout
 
 __all__ = ["run"]
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from tests.simulation.driver import Run
 from tests.simulation.group import SimGroup
 from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.scenarios import training, until
-from workers.policy.group_state import VerificationState
+from workers.policy.model.group_state import VerificationState
 
 pytestmark = pytest.mark.slow
 

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from benchmarks.busy_queue import NOW, full_cluster
-from orchestrator.core import resting
-from orchestrator.core.cost_limits import CostLimit
-from orchestrator.core.model import Chain, GroupView, Parent, Presence, Wish, World
+from orchestrator.core.model.cost_limits import CostLimit
+from orchestrator.core.model.entities import Chain, GroupView, Parent, Presence, Wish, World
+from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.placement import unchanged_jobs
+from orchestrator.core.placement.unchanged_jobs import RestingJobs
 from orchestrator.core.plan import plan
-from orchestrator.core.resting import RestingJobs
-from orchestrator.core.states import Desired, JobState
 from tests.orchestrator.make import ROOTS, SILENT, job, spec
 from tests.simulation.checks import Violation
 from tests.simulation.shortcuts import checked_plan
@@ -95,7 +95,7 @@ def test_resting_changes_no_decision(seeds: range) -> None:
     [("list_hold_causes", ()), ("standing_changes_at", 1e99), ("_has_timer", False), ("_REPORT_INPUTS", 1), ("bisect_right", 0)],
 )
 def test_a_forgotten_input_is_found(name: str, result: object, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resting, name, lambda *_: result)
+    monkeypatch.setattr(unchanged_jobs, name, lambda *_: result)
     with pytest.raises(Violation, match="shortcuts decide"):
         run_seeds(range(100))
 

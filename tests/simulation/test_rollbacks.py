@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.core.states import JobState
+from orchestrator.core.model.states import JobState
 from tests.simulation.checks import Violation
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import run as run  # a fixture
@@ -42,8 +42,8 @@ def test_a_rollback_survives(run: Run, fault: str) -> None:
 
 
 def test_the_checker_finds_a_deleted_state_from_before_a_rise(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.policy.divergence.keep_good", lambda group, step: group)
-    monkeypatch.setattr("workers.policy.checkpoint_retention.OLDER", (0, 0, 0))
+    monkeypatch.setattr("workers.policy.integrity.divergence.keep_good", lambda group, step: group)
+    monkeypatch.setattr("workers.policy.checkpoints.retention.OLDER", (0, 0, 0))
     training(run, nodes=1).loss_rises()
     with pytest.raises(Violation, match="the last good state"):
         until(run, lambda: False)
@@ -55,7 +55,7 @@ def test_the_checker_finds_a_deleted_good_state(run: Run, monkeypatch: pytest.Mo
     group.reports_nan = False  # so that it is saved
     group.gets_nan()
     until(run, lambda: len(group.group.stored.pruned) >= 2)
-    monkeypatch.setattr("workers.policy.checkpoint_retention._find_ways_back", lambda *_: ())
+    monkeypatch.setattr("workers.policy.checkpoints.retention._find_ways_back", lambda *_: ())
     with pytest.raises(Violation, match="the last good state"):
         until(run, lambda: False)
 

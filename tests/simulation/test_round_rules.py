@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from keepstep.snapshot import slot_rule
-from keepstep.snapshot.slot_rule import Verdict
-from keepstep.snapshot.slots import COMPLETE, NOTHING
+from keepstep.protocol.round_files import Verdict
+from keepstep.snapshot.formats.slots import COMPLETE, NOTHING
+from keepstep.snapshot.writing import slot_rule
 from tests.simulation.rounds import Weather, World
-from workers.state import round_rules
-from workers.state.round_rules import PATIENCE_S, RETRY_S, TRIES, Answer, Call, Root, collected, decide, merged, oldest_usable
+from workers.replication import round_rules
+from workers.replication.round_rules import PATIENCE_S, RETRY_S, TRIES, Answer, Call, Root, collected, decide, merged, oldest_usable
 
 FEWEST_SEEDS = 40
 

@@ -7,7 +7,7 @@ import pytest
 from tests.simulation.driver import Run
 from tests.simulation.scenarios import run as run  # a fixture
 from tests.simulation.scenarios import submit, training, until
-from workers.policy.group_phase import describe_phase
+from workers.policy.model.group_phase import describe_phase
 
 pytestmark = pytest.mark.slow
 ALL = ("node0", "node1", "node2", "node3")

@@ -15,8 +15,8 @@ from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from keepstep.position.checksums import SeekFailed
-from keepstep.position.streams import DIFFERS, ExactStream, can_seek
+from keepstep.dataloading.checksums import SeekFailed
+from keepstep.dataloading.streams import DIFFERS, ExactStream, can_seek
 
 OPERATIONS: dict[str, Callable[[Any], Any]] = {
     "map": lambda stream: stream.map(lambda row: {"n": row["n"] + 1}),

@@ -16,8 +16,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from transformers import BertTokenizer
 from trl import pack_dataset
 
-from keepstep.position.streams import ExactStream, can_seek
-from keepstep.rank.restoring import indivisible
+from keepstep.dataloading.streams import ExactStream, can_seek
+from keepstep.rank.stages.restore import indivisible
 from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
 
 ROWS = 600

@@ -12,7 +12,6 @@ import time
 from pathlib import Path
 
 from keepstep.launcher.launcher import launcher_arguments
-from keepstep.launcher.process_tree import os_state
 from keepstep.protocol.messages import (
     MESSAGE_BYTES,
     Exited,
@@ -28,6 +27,7 @@ from keepstep.protocol.messages import (
     encode,
 )
 from keepstep.protocol.report import ErrorReport
+from keepstep.system.process_tree import os_state
 from workers.preparation.runtime import NODE_RUNTIME
 
 CASES = r'''

@@ -22,18 +22,15 @@ from workers.contract.orders import (
 )
 from workers.contract.secrets import Secrets
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
-from workers.coordinator.wiring import wired
-from workers.policy.actions import (
-    Action,
-    StopRanks,
-)
-from workers.policy.checkpoint_actions import Task
-from workers.policy.checkpoint_schedule import save_progress
-from workers.policy.checkpointing import committing, take_results, tend
-from workers.policy.final_checkpoint import save_last
-from workers.policy.group import Group, Stage, new_group
-from workers.policy.observation import AgentSeen, Observation, ranks_of
-from workers.policy.saved_group import SavedGroup
+from workers.coordinator.peer_addresses import wired
+from workers.policy.checkpoints.checkpointing import committing, take_results, tend
+from workers.policy.checkpoints.final_checkpoint import save_last
+from workers.policy.checkpoints.schedule import save_progress
+from workers.policy.model.actions import Action, StopRanks
+from workers.policy.model.checkpoint_actions import Task
+from workers.policy.model.group import Group, Stage, new_group
+from workers.policy.model.observation import AgentSeen, Observation, ranks_of
+from workers.policy.model.saved_group import SavedGroup
 
 NO_SECRETS = Secrets()
 SCRIPT = """

@@ -12,16 +12,16 @@ from typing import Any, TypeVar
 
 from keepstep.protocol.report import Source
 from tests.workers.make import spec
-from workers.agent.job_environment import JobEnvironment
-from workers.agent.launcher_client import LauncherClient
-from workers.agent.network_interface import LOOPBACK
 from workers.agent.node_context import NodeContext
-from workers.agent.ranks import open_ranks
-from workers.agent.warm_inventory import find_process
-from workers.agent.warm_launchers import WarmLauncher
+from workers.agent.ranks.job_environment import JobEnvironment
+from workers.agent.ranks.launcher_client import LauncherClient
+from workers.agent.ranks.processes import open_ranks
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import RankReport
 from workers.contract.secrets import Secrets
+from workers.launchers.warm_inventory import find_process
+from workers.launchers.warm_launchers import WarmLauncher
+from workers.network.interfaces import LOOPBACK
 from workers.preparation.runtime import NODE_RUNTIME, Runtime
 from workers.system.processes import make_folders, node_mark, sweep, temporary_folder
 

@@ -9,9 +9,9 @@ import dataclasses
 from dataclasses import replace
 from typing import Any
 
+from keepstep.protocol.peer_address import InboxAddress
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
-from keepstep.snapshot.neighbor import InboxAddress
-from keepstep.snapshot.slots import StoredSnapshot
+from keepstep.snapshot.formats.slots import StoredSnapshot
 from workers.contract.agent_messages import (
     AgentStatus,
     CheckpointFound,
@@ -25,11 +25,11 @@ from workers.contract.agent_messages import (
 from workers.contract.group_spec import CheckpointPolicy, GroupSpec, Resources, RestartPolicy, Success, Timeouts
 from workers.contract.messages import CheckpointRecord, FailureClass, Incident, NodePlace, RankReport, RankState
 from workers.contract.protection import ProtectionState, StartHistory, StartKind
-from workers.policy.actions import Launch, StopRanks, TerminateRanks
-from workers.policy.checkpoint_actions import SaveCheckpoint
-from workers.policy.group import Decision, Group, Stage, new_group
-from workers.policy.group_state import EndRequest, Recovery
-from workers.policy.observation import AGENT_RETURN_S, AgentSeen, Observation
+from workers.policy.model.actions import Launch, StopRanks, TerminateRanks
+from workers.policy.model.checkpoint_actions import SaveCheckpoint
+from workers.policy.model.group import Decision, Group, Stage, new_group
+from workers.policy.model.group_state import EndRequest, Recovery
+from workers.policy.model.observation import AGENT_RETURN_S, AgentSeen, Observation
 
 NOW = 1_800_000_000.0
 GENERATION = 3

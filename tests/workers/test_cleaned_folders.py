@@ -15,20 +15,20 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pytest
 
+from keepstep.common.network.untrusted_peers import _is_trusted, trust
 from keepstep.protocol.node_files import NodeFiles, write_whole
 from keepstep.protocol.report import Source
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.metric_buffer import GROWTH, MetricBuffer
-from keepstep.rank.strangers import _is_trusted, trust
+from keepstep.rank.reporting.metric_buffer import GROWTH, MetricBuffer
 from keepstep.reasons import EventReason
-from keepstep.snapshot import slot_file, writer
-from keepstep.snapshot.slots import holdings
+from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.writing import slot_file, writer
 from tests.workers import make
 from tests.workers.local_agents import led_spec
 from workers.agent.actor import Agent
 from workers.contract.group_spec import GroupSpec
-from workers.policy.group import Stage
-from workers.policy.observation import Note
+from workers.policy.model.group import Stage
+from workers.policy.model.observation import Note
 from workers.policy.restart import is_known_cleaning
 from workers.system.descriptors import closing
 

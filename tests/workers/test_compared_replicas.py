@@ -12,10 +12,10 @@ import pytest
 import keepstep
 from keepstep.checkpoint import CheckpointWarning
 from keepstep.reasons import EventReason
-from keepstep.snapshot.format import MANIFEST, parse_manifest
+from keepstep.snapshot.formats.checkpoint_format import MANIFEST, parse_manifest
 from tests.workers.local_agents import led_spec
 from workers.contract.messages import Origin, Outcome
-from workers.policy.group import Group, Stage
+from workers.policy.model.group import Group, Stage
 
 pytestmark = pytest.mark.slow
 

@@ -16,16 +16,16 @@ from workers.checkpoint.catalog import catalog, mark_abandoned
 from workers.contract.messages import GroupReport, Outcome
 from workers.contract.protection import Rollback
 from workers.metrics.history import JobHistory
-from workers.policy.divergence import handle_divergence
-from workers.policy.group import Group, Stage, Turn
-from workers.policy.observation import Observation
+from workers.policy.integrity.divergence import handle_divergence
+from workers.policy.model.group import Group, Stage, Turn
+from workers.policy.model.observation import Observation
 
 pytestmark = pytest.mark.slow
 SCRIPT = """
 import os, time
 import numpy as np
 import keepstep
-from keepstep.snapshot.slots import pinned_steps
+from keepstep.snapshot.formats.slots import pinned_steps
 run = keepstep.start()
 state = run.restore(state={"w": np.ones(5000), "unset": np.full(100, np.nan), "mask": np.full(100, -np.inf)}).state
 factor = float(os.environ["FACTOR"]) if not run.steps or os.environ["RETURNS"] else 1
@@ -80,7 +80,7 @@ def test_nan_that_returns_ends_the_job(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def test_a_rise_on_the_last_rank_warns_and_has_a_curve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.policy.checkpoint_retention.OLDER", (0, 0, 0))
+    monkeypatch.setattr("workers.policy.checkpoints.retention.OLDER", (0, 0, 0))
     report = train(tmp_path, monkeypatch, "1000", 130, nodes=2, keep_last=2)
     (warning,) = [event.message for event in report.events if event.reason == "Diverged"]
     assert (report.outcome, report.incidents, "after step 129" in warning) == (Outcome.SUCCEEDED, (), True)

@@ -14,7 +14,7 @@ from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import Outcome
 from workers.metrics.history import JobHistory
-from workers.policy.group import Group, Stage
+from workers.policy.model.group import Group, Stage
 
 STEPS = 600
 HEAD = f"""

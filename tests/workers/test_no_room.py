@@ -13,10 +13,10 @@ from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.local_ranks import ranked
 from tests.workers.make import NOW, group
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.budget import charge
-from workers.policy.group import Stage
-from workers.policy.incidents import new_incident
-from workers.policy.verdict import judge
+from workers.policy.diagnosis.incidents import new_incident
+from workers.policy.diagnosis.verdict import judge
+from workers.policy.model.group import Stage
+from workers.policy.recovery.budget import charge
 
 pytestmark = pytest.mark.slow
 

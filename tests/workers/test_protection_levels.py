@@ -12,14 +12,14 @@ import pytest
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import GroupReport
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
 
 pytestmark = pytest.mark.slow
 
 HELPERS = """
 import os, signal, time, keepstep
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.rank.protection import leave_trainer, step_down
+from keepstep.rank.step_down import leave_trainer, step_down
 generation = int(os.environ["KEEPSTEP_GENERATION"])
 def fall_back():
     step_down(ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The trainer is too old", "Upgrade it"))

@@ -11,7 +11,7 @@ import pytest
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import GroupReport
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
 
 pytestmark = pytest.mark.slow
 exhaustive = pytest.mark.exhaustive
@@ -39,8 +39,8 @@ SMALL_TRAINER = """
 import keepstep.run
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.claim import RIVAL
-from keepstep.rank.protection import step_down
-from keepstep.rank.rivals import claim_for_trainer
+from keepstep.rank.step_down import step_down
+from keepstep.rank.concurrent_trainings import claim_for_trainer
 if claim_for_trainer(read_environment()) and (got := (run := keepstep.run.current_or_start("plain")).restore(state={"of": name})):
     assert got.state["of"] == name
     while run.steps < 5:
@@ -64,7 +64,7 @@ BOTH = "python train.py --name a & python train.py --name b & wait"
 LATE_OWNER = "(while [ -e go -a ! -e steps-b1 ]; do sleep 0.1; done; python train.py --name a) & python train.py --name b & wait"
 STAGES = """
 import os, sys, keepstep.run
-from keepstep.frameworks.trainers.stepping_down import StepDown
+from keepstep.integrations.trainers.fallback import StepDown
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 generation, run = int(os.environ["KEEPSTEP_GENERATION"]), keepstep.run.current_or_start("plain")
 def train(name):
@@ -142,9 +142,9 @@ def test_the_other_stages_keep_their_state_if_one_cannot_be_saved(run_job: Any, 
 
 TRIALS = """
 import os, sys, keepstep.run
-from keepstep.frameworks.trainers.stepping_down import StepDown
+from keepstep.integrations.trainers.fallback import StepDown
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.stages.hyperparameters import Hyperparameters
+from keepstep.state.stage_hyperparameters import Hyperparameters
 generation, run = int(os.environ["KEEPSTEP_GENERATION"]), keepstep.run.current_or_start("plain")
 def train(name):
     way = StepDown(Hyperparameters(is_automatic=True).add(name=lambda: name))

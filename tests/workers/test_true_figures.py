@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.core import overdue
 from orchestrator.core.actions import JobStep
-from orchestrator.core.model import GroupView, Presence
-from orchestrator.core.notices import about_job
+from orchestrator.core.lifecycle import overdue_saves
+from orchestrator.core.model.entities import GroupView, Presence
+from orchestrator.core.notifications.messages import about_job
 from tests.orchestrator import make
 from tests.orchestrator.decisions import look, running
 from tests.workers.local_agents import led_spec
@@ -75,7 +75,7 @@ def test_ranks_train_unseen_and_are_lost_with_their_agent(tmp_path: Path, allow:
 def test_checkpoints_that_stop_send_a_notice(tmp_path: Path, allow: Allow, monkeypatch: pytest.MonkeyPatch) -> None:
     from tests.workers.local_group import coordinated
 
-    monkeypatch.setattr(overdue, "STORAGE_GRACE_S", 0.0)
+    monkeypatch.setattr(overdue_saves, "STORAGE_GRACE_S", 0.0)
     step = JobStep(running(spec=make.spec(checkpoint={"every_steps": 5})), make.attempt())
 
     async def story() -> None:

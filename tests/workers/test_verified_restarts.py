@@ -13,14 +13,14 @@ import pytest
 from safetensors.numpy import load_file
 
 from keepstep.reasons import EventReason
-from keepstep.snapshot.format import rank_file
-from keepstep.snapshot.slots import headers
+from keepstep.snapshot.formats.checkpoint_format import rank_file
+from keepstep.snapshot.formats.slots import headers
 from tests.workers.local_agents import led_spec
 from tests.workers.state.ports import flip
 from workers.agent.actor import Agent
 from workers.contract.messages import Grant, NodePlace
 from workers.contract.timesheet import Bucket
-from workers.policy.group import Group, Stage
+from workers.policy.model.group import Group, Stage
 
 if TYPE_CHECKING:
     from tests.workers import local_group

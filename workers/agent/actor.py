@@ -17,8 +17,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
 from keepstep.protocol.replicas import ArrayDigests, read_array_digests
-from keepstep.snapshot.format import NodeShare
-from keepstep.snapshot.slots import unpin
+from keepstep.snapshot.formats.checkpoint_format import NodeShare
+from keepstep.snapshot.formats.slots import unpin
 from workers.agent.generations import GenerationController
 from workers.agent.leader import Leader
 from workers.agent.parts import open_parts
@@ -52,7 +52,7 @@ from workers.contract.orders import (
 )
 from workers.contract.secrets import Secrets
 from workers.evidence.stacks import describe_ranks
-from workers.policy.actions import (
+from workers.policy.model.actions import (
     AllowRestore,
     DropSnapshots,
     PauseRanks,
@@ -65,8 +65,8 @@ from workers.policy.actions import (
     TerminateRanks,
     Unstage,
 )
-from workers.policy.checkpoint_actions import RequestCheckpoint, SeparateReplicas, Unpin
-from workers.policy.saved_group import Found, SavedGroup, Stamp
+from workers.policy.model.checkpoint_actions import RequestCheckpoint, SeparateReplicas, Unpin
+from workers.policy.model.saved_group import Found, SavedGroup, Stamp
 from workers.system.background import BackgroundTasks, in_thread
 
 REPORTING = (StopRanks, LaunchRanks, AllowRestore, Adopt)  # short orders that change the status of all nodes at once

@@ -14,7 +14,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from keepstep.protocol.node_files import NodeFiles, write_whole
 from workers.contract.messages import NodePlace
-from workers.policy.saved_group import SavedGroup, Stamp
+from workers.policy.model.saved_group import SavedGroup, Stamp
 
 
 @dataclass(frozen=True)

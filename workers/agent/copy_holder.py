@@ -16,27 +16,27 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from keepstep.snapshot.format import NodeShare
-from keepstep.snapshot.reclaiming import REQUEST, WAIT_S, listen_for_jobs
-from keepstep.snapshot.room import free_bytes, fullest_percent
-from keepstep.snapshot.slots import copy_path, slot_path
+from keepstep.snapshot.formats.checkpoint_format import NodeShare
+from keepstep.snapshot.formats.slots import copy_path, slot_path
+from keepstep.snapshot.writing.memory_reclaim import REQUEST, WAIT_S, listen_for_jobs
+from keepstep.system.free_memory import free_bytes, fullest_percent
 from workers.agent.coordinator_state import StateKeeper
 from workers.agent.isolation import isolate
 from workers.agent.leader import Leader
-from workers.agent.share_writer import ShareWriter
-from workers.agent.snapshot_survey import SnapshotSurvey
-from workers.checkpoint.owner import require_mounted
+from workers.agent.state.share_writer import ShareWriter
+from workers.agent.state.snapshot_survey import SnapshotSurvey
 from workers.contract.agent_messages import AgentStatus, CopyStatus
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.messages import NodePlace
 from workers.contract.orders import AbandonShare, Adopt, AgentOrder, Close, WriteShare
-from workers.policy.saved_group import Found, SavedGroup, Stamp
-from workers.state.copy_store import CopyStore
-from workers.state.inbox import Inbox
-from workers.state.lifeline import LifelineWatch
-from workers.state.port import Port
-from workers.state.sketches import serve_sketches
-from workers.state.sources import MemorySource, serve
+from workers.policy.model.saved_group import Found, SavedGroup, Stamp
+from workers.replication.copy_store import CopyStore
+from workers.replication.inbox import Inbox
+from workers.replication.lifeline import LifelineWatch
+from workers.replication.peer_server import Port
+from workers.replication.sketches import serve_sketches
+from workers.replication.sources import MemorySource, serve
+from workers.storage.owner import require_mounted
 from workers.system.private_files import is_own_folder
 from workers.system.processes import SHM, make_folders, node_mark, remove_folders
 from workers.system.unix_users import own
@@ -172,7 +172,7 @@ class CopyHolder:
         await asyncio.to_thread(self.store.give_way, f"its memory or its shared memory is {percent:.0f} % full")
 
     async def _serve_jobs(self) -> None:
-        """See ``keepstep.snapshot.reclaiming``."""
+        """See ``keepstep.snapshot.writing.memory_reclaim``."""
         try:
             with contextlib.closing(await asyncio.start_unix_server(self._answer_job, sock=listen_for_jobs())):
                 await self._closed.wait()

@@ -14,14 +14,14 @@ import asyncio
 
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.protocol.report import Source
-from workers.agent.gpu_memory import GpuOccupied
 from workers.agent.parts import AgentParts
-from workers.agent.working_dir import missing
+from workers.agent.ranks.gpu_memory import GpuOccupied
 from workers.checkpoint.catalog import staged_name
 from workers.contract.agent_messages import LaunchOrder, Link
 from workers.contract.orders import Adopt, FetchParts, LaunchRanks, OpenRendezvous, PrepareFiles
 from workers.logs.retention import RetentionSchedule, remove_old
-from workers.policy.actions import DropSnapshots, RestartRank
+from workers.policy.model.actions import DropSnapshots, RestartRank
+from workers.preparation.working_dir import missing
 from workers.system.background import BackgroundTasks, in_thread
 
 LAUNCH_WAIT_S = 20.0  # for the job's files, and again for its GPUs; then the coordinator repeats it

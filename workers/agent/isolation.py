@@ -12,9 +12,9 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from workers.checkpoint.storage import local_path
 from workers.contract.group_spec import GroupSpec, UnixUser
 from workers.preparation import cache
+from workers.storage.folders import local_path
 from workers.system import memory_limits
 from workers.system.memory_limits import LauncherCgroups
 from workers.system.private_files import claim_folder, make_private

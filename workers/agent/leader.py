@@ -10,11 +10,11 @@ import logging
 import os
 import time
 
-from keepstep.launcher.process_tree import os_state
-from workers.agent.links import silence_limit
-from workers.agent.ray_settings import find_raylet
+from keepstep.system.process_tree import os_state
+from workers.network.link_probes import silence_limit
 from workers.system.background import in_thread
 from workers.system.clock import seconds_since_boot
+from workers.system.ray_settings import find_raylet
 
 _log = logging.getLogger(__name__)
 

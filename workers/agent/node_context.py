@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from keepstep.common.validation.secret_masking import Mask
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.rank.mask import Mask
 from keepstep.reasons import EventReason
 from workers.agent.storage_probe import StorageProbes
 from workers.contract.group_spec import GroupSpec

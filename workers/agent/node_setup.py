@@ -6,16 +6,16 @@ import asyncio
 from pathlib import Path
 
 from keepstep.reasons import EventReason
-from workers.agent.folder_watch import FolderWatch
+from workers.agent.files.folder_watch import FolderWatch
 from workers.agent.isolation import Isolation
-from workers.agent.launcher_client import LauncherClient
 from workers.agent.node_context import NodeContext
-from workers.agent.warm_launchers import warm_launcher_for
-from workers.agent.working_dir import StorageRefused, prepare
+from workers.agent.ranks.launcher_client import LauncherClient
 from workers.contract.messages import FailureClass
+from workers.launchers.warm_launchers import warm_launcher_for
 from workers.preparation.context import CannotPrepare, ChangedInput, Preparation, UnusableJob
 from workers.preparation.node import prepare_node
 from workers.preparation.runtime import NODE_RUNTIME, Runtime
+from workers.preparation.working_dir import StorageRefused, prepare
 from workers.system.background import in_thread
 
 PREPARE_PAUSES_S = (1.0, 4.0)  # between attempts to create the working directory

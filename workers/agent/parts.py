@@ -9,38 +9,38 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from keepstep.reasons import EventReason
-from workers.agent.compiled_kernels import CompiledKernels
 from workers.agent.coordinator_state import StateKeeper
-from workers.agent.execs import Execs
-from workers.agent.folder_watch import FolderWatch
-from workers.agent.gpu_memory import GpuMemory
-from workers.agent.inheritance import Inheritance
+from workers.agent.files.compiled_kernels import CompiledKernels
+from workers.agent.files.folder_watch import FolderWatch
+from workers.agent.files.job_files import JobFiles
 from workers.agent.isolation import isolate
-from workers.agent.job_environment import JobEnvironment
-from workers.agent.job_files import JobFiles
-from workers.agent.launcher_client import LauncherClient
-from workers.agent.network_interface import addresses_of, interface_of
 from workers.agent.node_context import NodeContext
 from workers.agent.node_setup import NodeSetup
-from workers.agent.node_snapshots import NodeSnapshots
 from workers.agent.peer_network import PeerNetwork
-from workers.agent.profiling import Profiling
-from workers.agent.rank_environment import node_environment
-from workers.agent.ranks import LOG_FLUSH_S, RankProcesses, open_ranks
-from workers.agent.ray_settings import copy_parent_settings
-from workers.agent.redundancy import Redundancy
-from workers.agent.restore_tester import RestoreTester
-from workers.agent.working_dir import home_of
+from workers.agent.ranks.execs import Execs
+from workers.agent.ranks.gpu_memory import GpuMemory
+from workers.agent.ranks.job_environment import JobEnvironment
+from workers.agent.ranks.launcher_client import LauncherClient
+from workers.agent.ranks.processes import LOG_FLUSH_S, RankProcesses, open_ranks
+from workers.agent.ranks.profiling import Profiling
+from workers.agent.state.inheritance import Inheritance
+from workers.agent.state.node_snapshots import NodeSnapshots
+from workers.agent.state.redundancy import Redundancy
+from workers.agent.state.restore_tester import RestoreTester
 from workers.checkpoint.catalog import clear_staged
 from workers.contract.agent_messages import Lineage
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 from workers.contract.secrets import Secrets
+from workers.launchers.rank_environment import node_environment
 from workers.metrics.recorder import MetricRecorder
+from workers.network.interfaces import addresses_of, interface_of
 from workers.preparation.context import Preparation
-from workers.state.inbox import Inbox
-from workers.state.port import Port
+from workers.preparation.working_dir import home_of
+from workers.replication.inbox import Inbox
+from workers.replication.peer_server import Port
 from workers.system.processes import MARK, SHM, container_temporary_folder, end_group, node_mark, remove_folders, temporary_folder
+from workers.system.ray_settings import copy_parent_settings
 from workers.system.unix_users import own
 
 

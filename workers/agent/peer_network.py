@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 
-from keepstep.rank.strangers import TRUSTED_NETWORKS, trust
-from workers.agent.links import Links
+from keepstep.common.network.untrusted_peers import TRUSTED_NETWORKS, trust
 from workers.agent.node_context import NodeContext
+from workers.network.link_probes import Links
 
 
 class PeerNetwork:

@@ -1,4 +1,4 @@
-"""Finds out whether this node can use the job's folder, by trying it. ``workers.policy.storage_wait`` decides what follows.
+"""Finds out whether this node can use the job's folder, by trying it. ``workers.policy.recovery.storage_wait`` decides what follows.
 
 Probes run at starts, stops and failures, never while all ranks train. One that fails repeats itself until it passes.
 """
@@ -10,11 +10,11 @@ import os
 import time
 from collections.abc import Callable
 
-from workers.checkpoint.owner import NotMounted, has_owner
-from workers.checkpoint.storage import StorageFull, Untrusted, local_path, open_folder
 from workers.contract.agent_messages import StorageStatus
 from workers.contract.group_spec import GroupSpec
-from workers.policy.checkpoint_schedule import storage_pause
+from workers.policy.checkpoints.schedule import storage_pause
+from workers.storage.folders import StorageFull, Untrusted, local_path, open_folder
+from workers.storage.owner import NotMounted, has_owner
 from workers.system.background import Calls
 from workers.system.disks import describe_full_disks
 

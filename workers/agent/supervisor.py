@@ -14,13 +14,13 @@ import logging
 import os
 from pathlib import Path
 
+from keepstep.common.network.untrusted_peers import report_strangers_at
 from keepstep.frameworks.registry import strategy_of
-from keepstep.rank.strangers import report_strangers_at
 from workers.agent.generations import GenerationController
 from workers.agent.leader import Leader
-from workers.agent.links import PROBE_S
 from workers.agent.parts import AgentParts
 from workers.agent.status import read_progress
+from workers.network.link_probes import PROBE_S
 from workers.system.background import BackgroundTasks
 
 _log = logging.getLogger(__name__)

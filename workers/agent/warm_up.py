@@ -13,26 +13,26 @@ from pathlib import Path
 import psutil
 
 from keepstep.accelerators.vendors import NVIDIA, node_vendor
-from keepstep.launcher.warm_rules import ROOMY_MEMORY_PERCENT
-from keepstep.rank.mask import Mask
-from keepstep.snapshot.room import cgroup_percent
+from keepstep.common.validation.secret_masking import Mask
+from keepstep.launcher.warm.rules import ROOMY_MEMORY_PERCENT
+from keepstep.system.free_memory import cgroup_percent
 from workers.agent.isolation import isolate
-from workers.agent.job_environment import JobEnvironment
-from workers.agent.launcher_client import LauncherClient
-from workers.agent.network_interface import interface_of
 from workers.agent.node_context import NodeContext
-from workers.agent.rank_environment import node_environment
-from workers.agent.ray_settings import copy_parent_settings
-from workers.agent.warm_launchers import warm_launcher_for
-from workers.checkpoint.storage import local_path, open_folder, read_small
+from workers.agent.ranks.job_environment import JobEnvironment
+from workers.agent.ranks.launcher_client import LauncherClient
 from workers.contract.group_spec import GroupSpec, check_schema
 from workers.contract.secrets import Secrets
+from workers.launchers.rank_environment import node_environment
+from workers.launchers.warm_launchers import warm_launcher_for
+from workers.network.interfaces import interface_of
 from workers.preparation.bundle import unpack
 from workers.preparation.context import CannotPrepare, Preparation
 from workers.preparation.node import prepare_node
+from workers.storage.folders import local_path, open_folder, read_small
+from workers.system.exit_cleanup import sweep_at_exit
 from workers.system.private_files import explain_planted
 from workers.system.processes import MARK, SHM, make_folders, node_mark, temporary_folder
-from workers.system.sweeper import sweep_at_exit
+from workers.system.ray_settings import copy_parent_settings
 from workers.system.unix_users import choose_umask, own
 
 PROBLEM_CHARACTERS = 500
@@ -104,11 +104,11 @@ def _copy_job(spec: GroupSpec, home: Path) -> None:
     unpack(spec.bundle_url, home / "work")
     if spec.runtime is None:
         return
-    from workers.preparation import lock, pulling, resolving  # most jobs need none of their imports
+    from workers.preparation import image_pull, lock, resolver  # most jobs need none of their imports
 
     if (folder := local_path(spec.storage_url)) and (planted := explain_planted(folder)):
         raise CannotPrepare(planted)
-    for name in (lock.NAME, pulling.PIN) if spec.in_container else (lock.NAME,):
-        (home / name).write_bytes(read_small(open_folder(spec.storage_url), name, resolving.LARGEST_LOCK))
+    for name in (lock.NAME, image_pull.PIN) if spec.in_container else (lock.NAME,):
+        (home / name).write_bytes(read_small(open_folder(spec.storage_url), name, resolver.LARGEST_LOCK))
     if outside := lock.outside_folders(lock.Lock.parse((home / lock.NAME).read_text())):
         raise CannotPrepare(f"{outside[0]} comes from a folder outside of the job's code, so only the job itself can build it")

@@ -1,1 +1,4 @@
-"""Checkpoints in durable storage."""
+"""Checkpoints in durable storage.
+
+``writer`` writes a checkpoint. ``catalog`` lists and verifies them.
+"""

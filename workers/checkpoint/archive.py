@@ -11,9 +11,9 @@ from collections.abc import Callable, Generator
 
 import xxhash
 
-from keepstep.snapshot.format import MANIFEST, FileEntry
+from keepstep.snapshot.formats.checkpoint_format import MANIFEST, FileEntry
 from workers.checkpoint.catalog import checked_chunks, read_manifest
-from workers.checkpoint.storage import LocalFolder, RemoteFolder, open_folder
+from workers.storage.folders import LocalFolder, RemoteFolder, open_folder
 from workers.system.memory_budget import estimate_size
 
 BLOCK, RECORD = tarfile.BLOCKSIZE, tarfile.RECORDSIZE

@@ -25,8 +25,8 @@ from typing import BinaryIO
 import xxhash
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.contents import Contents
-from keepstep.snapshot.format import (
+from keepstep.snapshot.checkpoints.contents import Contents
+from keepstep.snapshot.formats.checkpoint_format import (
     COMMITTED,
     FOLDER,
     LARGEST_MANIFEST,
@@ -42,18 +42,18 @@ from keepstep.snapshot.format import (
     parse_manifest,
     parse_name,
 )
-from keepstep.snapshot.reclaiming import reclaim
-from keepstep.snapshot.room import MARGIN
-from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.writing.memory_reclaim import reclaim
+from keepstep.state.tree import StateError
+from keepstep.system.free_memory import MARGIN
+from workers.checkpoint.external_checkpoints import CheckpointFolder, OpenBundles, open_checkpoint
 from workers.checkpoint.frozen_files import FrozenFiles, frozen_url, remove_unneeded
-from workers.checkpoint.imported import CheckpointFolder, OpenBundles, open_checkpoint
 from workers.checkpoint.manifest_scan import scan_manifest
-from workers.checkpoint.owner import read_owner
-from workers.checkpoint.staged import share_of, size_of_share, write_staged
-from workers.checkpoint.storage import CHUNK, LocalFolder, open_folder, read_small
+from workers.checkpoint.staged_share import share_of, size_of_share, write_staged
 from workers.contract.agent_messages import CheckpointProblem, Unfit
 from workers.contract.messages import CheckpointRecord
 from workers.contract.protection import Rollback
+from workers.storage.folders import CHUNK, LocalFolder, open_folder, read_small
+from workers.storage.owner import read_owner
 from workers.system.memory_budget import ListTooLarge
 
 MOST_SCANNED = 30_000  # checkpoints of one job
@@ -80,7 +80,7 @@ class CheckpointRef:
 
     @property
     def finite(self) -> bool:
-        """See ``keepstep.snapshot.format``."""
+        """See ``keepstep.snapshot.formats.checkpoint_format``."""
         return self.record is None or self.record.finite
 
 

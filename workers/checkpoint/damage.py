@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from keepstep.snapshot.format import PINNED, is_frozen
+from keepstep.snapshot.formats.checkpoint_format import PINNED, is_frozen
 from workers.checkpoint.catalog import files_of
-from workers.checkpoint.storage import LocalFolder, open_folder
+from workers.storage.folders import LocalFolder, open_folder
 
 NEWEST_IS_PINNED = "the newest intact checkpoint is pinned, so the drill must not damage it. Wait for the next one, or unpin it"
 

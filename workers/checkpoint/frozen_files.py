@@ -12,20 +12,12 @@ import os
 from collections.abc import Callable
 from contextlib import suppress
 
-from keepstep.snapshot.blocks import BLOCK, matches
-from keepstep.snapshot.file_index import changed, parse_index
-from keepstep.snapshot.format import (
-    FOLDER,
-    FROZEN,
-    LARGEST_MANIFEST,
-    MANIFEST,
-    FileEntry,
-    parse_manifest,
-    parse_name,
-)
-from keepstep.snapshot.tree import StateError
-from workers.checkpoint.owner import read_owner
-from workers.checkpoint.storage import CHUNK, LocalFolder, RemoteFolder, open_folder, read_small
+from keepstep.snapshot.formats.blocks import BLOCK, matches
+from keepstep.snapshot.formats.checkpoint_format import FOLDER, FROZEN, LARGEST_MANIFEST, MANIFEST, FileEntry, parse_manifest, parse_name
+from keepstep.snapshot.formats.file_index import changed, parse_index
+from keepstep.state.tree import StateError
+from workers.storage.folders import CHUNK, LocalFolder, RemoteFolder, open_folder, read_small
+from workers.storage.owner import read_owner
 
 SLICES = 32  # a checkpoint checks two: one before it refers to the file, and one when it is read back
 NOTE = ".checked"  # suffix of the note, which has [its attempt and generation, the next slice]

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 
 import xxhash
 
-from keepstep.snapshot.format import (
+from keepstep.snapshot.formats.checkpoint_format import (
     CHANGED_MANIFEST,
     LARGEST_MANIFEST,
     MANIFEST,
@@ -26,8 +26,8 @@ from keepstep.snapshot.format import (
     check_plausible,
     parse_manifest,
 )
-from keepstep.snapshot.tree import StateError
-from workers.checkpoint.imported import CheckpointFolder
+from keepstep.state.tree import StateError
+from workers.checkpoint.external_checkpoints import CheckpointFolder
 
 LARGEST_PARSED = 512 << 10  # bytes
 _CHUNK = 256 << 10

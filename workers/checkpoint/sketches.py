@@ -12,8 +12,8 @@ from pathlib import Path
 
 from keepstep.protocol.node_files import MAX_FILE_BYTES
 from keepstep.protocol.verification import DELIVERED_SLOT, parse_sketch, read_sketches, write_sketch
-from keepstep.snapshot.format import rank_file
-from workers.checkpoint.storage import open_folder, read_small
+from keepstep.snapshot.formats.checkpoint_format import rank_file
+from workers.storage.folders import open_folder, read_small
 
 PREFIX = "sketches-"  # the node's first rank follows
 _SIZE = struct.Struct("<I")  # before each rank's sketch; 0: it has none

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import re
 
-from keepstep.snapshot.format import FOLDER, MANIFEST, parse_base_name
+from keepstep.snapshot.formats.checkpoint_format import FOLDER, MANIFEST, parse_base_name
 from workers.checkpoint.catalog import CheckpointRef
 from workers.checkpoint.sketches import has_sketches
-from workers.checkpoint.storage import open_folder
 from workers.contract.agent_messages import CheckpointFound
+from workers.storage.folders import open_folder
 
 _KEPT = re.compile(r"kept-step-(\d{1,12})")
 

@@ -17,8 +17,7 @@ import numpy as np
 import xxhash
 
 from keepstep.protocol.replicas import read_digests
-from keepstep.snapshot.file_index import FilePlan, RunningSums, plan_file
-from keepstep.snapshot.format import (
+from keepstep.snapshot.formats.checkpoint_format import (
     COMMITTED,
     FOLDER,
     FORMAT,
@@ -39,16 +38,17 @@ from keepstep.snapshot.format import (
     rank_file,
     shared_file,
 )
-from keepstep.snapshot.layout import partition, specs_from_json
-from keepstep.snapshot.slots import Part
-from keepstep.snapshot.tree import LeafSpec, StateError, safetensors_type
-from keepstep.stages.saved import REPLICA, STAGES
+from keepstep.snapshot.formats.file_index import FilePlan, RunningSums, plan_file
+from keepstep.snapshot.formats.layout import partition, specs_from_json
+from keepstep.snapshot.formats.slots import Part
+from keepstep.state.saved_stages import REPLICA, STAGES
+from keepstep.state.tree import LeafSpec, StateError, safetensors_type
 from workers.checkpoint.catalog import record_of
 from workers.checkpoint.frozen_files import FrozenFiles
-from workers.checkpoint.owner import FolderOwner, check
-from workers.checkpoint.pinned import PIECE_BYTES, PinnedPart, UnusableSnapshot, open_pinned
-from workers.checkpoint.storage import LocalFolder, RemoteFolder, open_folder
+from workers.checkpoint.pinned_snapshots import PIECE_BYTES, PinnedPart, UnusableSnapshot, open_pinned
 from workers.contract.messages import CheckpointRecord
+from workers.storage.folders import LocalFolder, RemoteFolder, open_folder
+from workers.storage.owner import FolderOwner, check
 from workers.system.background import start_thread
 
 SAMPLE_BYTES = 16_384  # of each array; an update with NaN gradients fills whole arrays

@@ -6,12 +6,12 @@ import math
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from keepstep.protocol.peer_address import InboxAddress
 from keepstep.protocol.replicas import RankDigests
 from keepstep.protocol.report import ErrorReport, Identifier, Source
 from keepstep.protocol.verification import SketchHeader, StepVerdict
 from keepstep.reasons import EventReason
-from keepstep.snapshot.neighbor import InboxAddress
-from keepstep.snapshot.slots import StoredSnapshot
+from keepstep.snapshot.formats.slots import StoredSnapshot
 from workers.contract.messages import FailureClass, RankReport, SaveProgress
 
 
@@ -349,7 +349,7 @@ class CheckpointFound:
     finite: bool = True  # False: metrics were NaN or infinite at this step
     manifest: bool = True  # False: left from an interrupted write or removal
     world_size: int | None = None  # of the job that wrote it
-    base: CheckpointFound | None = None  # its base checkpoint, see ``keepstep.snapshot.format``
+    base: CheckpointFound | None = None  # its base checkpoint, see ``keepstep.snapshot.formats.checkpoint_format``
     ruined: bool = False  # see ``CheckpointRecord``
     abandoned: bool = False  # according to a rollback's mark in storage
     attempt: int = field(default=0, compare=False)

@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import Literal
 
 from keepstep.frameworks.trials import Trial
-from keepstep.rank.roles import serves
+from keepstep.protocol.roles import serves
 from workers.contract.machines import order_ring
 from workers.contract.messages import SCHEMA, Failure, NodePlace, Origin, RankReport
 from workers.contract.names import group_key
@@ -166,7 +166,7 @@ class GroupSpec:
     inputs: tuple[InputSpec, ...] = ()
     parent_url: str | None = None  # folder of the job that this one retries
     names_storage: bool = False  # the job has set ``checkpoint.storage``
-    owns_folder: bool = False  # the job has claimed its folder; see ``workers.checkpoint.owner``
+    owns_folder: bool = False  # the job has claimed its folder; see ``workers.storage.owner``
     unix_user: UnixUser | None = None  # None: the user of Ray
     revision: int = 0  # counts the changes of ``restart`` and of the job's secrets
     schema: int = SCHEMA

@@ -11,9 +11,9 @@ from typing import Annotated
 
 from keepstep.protocol.protection import FirstUpdate, ProtectionReport
 from keepstep.protocol.report import ErrorReport, Identifier, RankPhase, Source, StepTimes
+from keepstep.protocol.roles import serves
 from keepstep.protocol.sanitizing import Limits, Metric
 from keepstep.protocol.verification import Verification
-from keepstep.rank.roles import serves
 from keepstep.reasons import Reason
 from workers.contract.names import short_id
 from workers.contract.protection import CountedUpdates, ProtectionState

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from keepstep.client.file_paths import JOB as JOB
+from keepstep.common.validation.file_paths import JOB as JOB
 
 PREPARATION_LOGS = "preparation"  # in a job's folder; the names of its files sort by time
 

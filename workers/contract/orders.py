@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Generic, TypeVar
 
 from keepstep.protocol.replicas import ArrayDigests
-from keepstep.snapshot.format import FileEntry, NodeShare
+from keepstep.snapshot.formats.checkpoint_format import FileEntry, NodeShare
 from workers.contract.agent_messages import AgentStatus, CheckpointProblem, Fetch, LaunchOrder, OutputsResult, Repair, RestoreTestResult
 from workers.contract.execs import ExecOrder
 from workers.contract.messages import NodePlace

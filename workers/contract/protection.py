@@ -61,7 +61,7 @@ class LaterStage:
 
 @dataclass(frozen=True)
 class Rollback:
-    """Abandons the states after ``good_step`` that ``generation`` or an earlier one has made. See ``workers.policy.rollback``."""
+    """Abandons the states after ``good_step`` that ``generation`` or an earlier one has made. See ``workers.policy.integrity.rollback``."""
 
     cause: Annotated[str, Limits(100)]
     attempt: int

@@ -22,7 +22,6 @@ from keepstep.frameworks.registry import strategy_of
 from keepstep.protocol.report import Source
 from keepstep.reasons import Reason
 from workers.agent.isolation import isolate
-from workers.agent.ray_settings import copy_parent_settings
 from workers.contract.agent_messages import LaunchOrder, OutputsResult
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec, RestartPolicy, check_schema
@@ -50,29 +49,21 @@ from workers.coordinator.arguments import Pickled, joined
 from workers.coordinator.change_notifier import ChangeNotifier
 from workers.coordinator.checkpoint_listing import Listing
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
-from workers.coordinator.pace import Pace
-from workers.coordinator.shell import FollowsState, Shell
+from workers.coordinator.decision_loop import FollowsState, Shell
+from workers.coordinator.decision_pacing import Pace
+from workers.coordinator.peer_addresses import wired
 from workers.coordinator.shutdown_watch import POLL_S, ShutdownWatch
-from workers.coordinator.wiring import wired
-from workers.policy.actions import (
-    Action,
-    FetchState,
-    Launch,
-    ReadCatalog,
-    Regroup,
-    Release,
-    StopRanks,
-    StoreOutputs,
-)
-from workers.policy.checkpoint_actions import Task
-from workers.policy.checkpoint_schedule import save_progress
-from workers.policy.checkpointing import committing
-from workers.policy.group import REPEAT_S, Group, Stage
-from workers.policy.lineup import node_report
-from workers.policy.locating import plan_fetches
-from workers.policy.observation import AgentSeen, Note, Observation
-from workers.policy.own_checkpoints import find_rejected
+from workers.policy.checkpoints.checkpointing import committing
+from workers.policy.checkpoints.schedule import save_progress
+from workers.policy.membership.active_nodes import node_report
+from workers.policy.model.actions import Action, FetchState, Launch, ReadCatalog, Regroup, Release, StopRanks, StoreOutputs
+from workers.policy.model.checkpoint_actions import Task
+from workers.policy.model.group import REPEAT_S, Group, Stage
+from workers.policy.model.observation import AgentSeen, Note, Observation
+from workers.policy.recovery.script_checkpoints import find_rejected
+from workers.policy.snapshots.restore_plan import plan_fetches
 from workers.system.clock import StallDetector, SteadyClock
+from workers.system.ray_settings import copy_parent_settings
 
 _log = logging.getLogger(__name__)
 STALL_CHECK_S = 0.5  # interval of the check for stalls of this process

@@ -30,12 +30,12 @@ from workers.contract.secrets import Secrets
 from workers.coordinator.agent_actors import find_holders, kill_holder, make_agent, make_holder, release, reserved, sweep_machine
 from workers.coordinator.arguments import Pickled
 from workers.coordinator.clock_offsets import Offset, on_our_clock
-from workers.coordinator.shell import FIND_S, patience
-from workers.policy.group import Group
+from workers.coordinator.decision_loop import FIND_S, patience
 from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
-from workers.policy.lost_nodes import RANKS_END_S
-from workers.policy.observation import AgentSeen, Note
-from workers.policy.saved_group import Found, SavedGroup, Stamp
+from workers.policy.membership.lost_nodes import RANKS_END_S
+from workers.policy.model.group import Group
+from workers.policy.model.observation import AgentSeen, Note
+from workers.policy.model.saved_group import Found, SavedGroup, Stamp
 from workers.system.background import in_thread
 from workers.system.clock import SteadyClock
 from workers.system.processes import is_only_machine, sweep

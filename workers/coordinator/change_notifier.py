@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from workers.policy.group import Group
-from workers.policy.group_phase import describe_phase
+from workers.policy.model.group import Group
+from workers.policy.model.group_phase import describe_phase
 
 
 class ChangeNotifier:

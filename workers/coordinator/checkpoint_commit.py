@@ -15,12 +15,10 @@ from typing import Any, Protocol
 
 from ray.exceptions import RayActorError
 
-from keepstep.snapshot.format import NodeShare
-from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.formats.checkpoint_format import NodeShare
+from keepstep.state.tree import StateError
 from workers.checkpoint.catalog import committed, discard
-from workers.checkpoint.owner import FolderOwner, NotMounted, claim, require_mounted
-from workers.checkpoint.pinned import UnusableSnapshot
-from workers.checkpoint.storage import StorageFull, local_path
+from workers.checkpoint.pinned_snapshots import UnusableSnapshot
 from workers.checkpoint.writer import Abandoned, commit
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord, SaveProgress
@@ -30,7 +28,9 @@ from workers.contract.orders import (
     Answer,
     WriteShare,
 )
-from workers.policy.checkpoint_actions import Failed, Result, SaveCheckpoint, Saved
+from workers.policy.model.checkpoint_actions import Failed, Result, SaveCheckpoint, Saved
+from workers.storage.folders import StorageFull, local_path
+from workers.storage.owner import FolderOwner, NotMounted, claim, require_mounted
 from workers.system.background import Calls
 
 STALL_S = 60.0  # storage that accepts no data for this long hangs

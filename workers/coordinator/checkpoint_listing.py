@@ -13,8 +13,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from keepstep.reasons import Reason
-from keepstep.snapshot.format import age_key, parse_name
-from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.formats.checkpoint_format import age_key, parse_name
+from keepstep.state.tree import StateError
 from workers.checkpoint.catalog import (
     CheckpointRef,
     catalog,
@@ -25,10 +25,6 @@ from workers.checkpoint.catalog import (
     mark_abandoned,
     sweep,
 )
-from workers.checkpoint.outcome import FINAL_OUTCOMES, read_outcome, write_outcome
-from workers.checkpoint.owner import Fenced, FolderOwner, claim, require_mounted
-from workers.checkpoint.refusal import explain_refusal
-from workers.checkpoint.storage import local_path
 from workers.checkpoint.verification_files import find_base, mark_kept, remove_bases
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
 from workers.contract.group_spec import GroupSpec
@@ -36,8 +32,12 @@ from workers.contract.messages import LastStep, Origin, RunEnded
 from workers.contract.protection import ProtectionState, Rollback
 from workers.metrics.history import History
 from workers.policy.accounting import timesheet
-from workers.policy.group import Group, Stage
-from workers.policy.incidents import needs_last_step
+from workers.policy.diagnosis.incidents import needs_last_step
+from workers.policy.model.group import Group, Stage
+from workers.storage.folders import local_path
+from workers.storage.outcome import FINAL_OUTCOMES, read_outcome, write_outcome
+from workers.storage.owner import Fenced, FolderOwner, claim, require_mounted
+from workers.storage.refusal import explain_refusal
 from workers.system.background import in_thread, start_thread
 from workers.system.private_files import explain_planted
 

@@ -1,4 +1,7 @@
-"""Runs the tasks of ``workers.policy.checkpointing`` and collects their results for the next decision. Every task ends with a result."""
+"""Runs the tasks of ``workers.policy.checkpoints.checkpointing`` and collects their results for the next decision.
+
+Every task ends with a result.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +12,8 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 
 from ray.exceptions import RayActorError
 
-from keepstep.snapshot.format import FileEntry
-from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.formats.checkpoint_format import FileEntry
+from keepstep.state.tree import StateError
 from workers.checkpoint.catalog import catalog, files_of, problem_of, remove, verify
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.frozen_files import remove_unneeded
@@ -25,7 +28,8 @@ from workers.contract.orders import (
 )
 from workers.coordinator.checkpoint_commit import STALL_S, CallAll, Committer
 from workers.coordinator.checkpoint_listing import found_in
-from workers.policy.checkpoint_actions import (
+from workers.policy.integrity.replicas import name_arrays
+from workers.policy.model.checkpoint_actions import (
     BytesRead,
     DifferenceNamed,
     Failed,
@@ -39,7 +43,6 @@ from workers.policy.checkpoint_actions import (
     Task,
     TryRestore,
 )
-from workers.policy.replicas import name_arrays
 from workers.system.background import Calls
 
 MIN_BYTES_PER_S = 10e6  # slowest accepted speed of reading back, per node

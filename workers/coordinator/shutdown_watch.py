@@ -6,11 +6,11 @@ import logging
 
 import ray
 
-from workers.checkpoint.outcome import write_last_report
-from workers.checkpoint.owner import require_mounted
 from workers.contract.messages import GroupReport, Outcome
-from workers.policy.group import Group
-from workers.policy.observation import Shutdown
+from workers.policy.model.group import Group
+from workers.policy.model.observation import Shutdown
+from workers.storage.outcome import write_last_report
+from workers.storage.owner import require_mounted
 from workers.system.background import Calls
 from workers.system.clock import SteadyClock
 from workers.system.shutdown_notices import TIMEOUT_S, connected_notices

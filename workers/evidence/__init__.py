@@ -1,1 +1,4 @@
-"""Evidence about ranks from the kernel, /proc and py-spy."""
+"""Collects evidence about ranks from the kernel, /proc and py-spy.
+
+``workers.policy.diagnosis`` draws the conclusions.
+"""

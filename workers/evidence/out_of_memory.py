@@ -10,9 +10,9 @@ import contextlib
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from keepstep.protocol.process_stat import read_process_stat
-from keepstep.snapshot import cgroups
-from keepstep.snapshot.cgroups import counter, memory_folder
+from keepstep.system import cgroups
+from keepstep.system.cgroups import counter, memory_folder
+from keepstep.system.process_stat import read_process_stat
 
 VMSTAT = Path("/proc/vmstat")
 _PF_EXITING = 4  # include/linux/sched.h

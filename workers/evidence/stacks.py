@@ -22,9 +22,9 @@ from pathlib import Path
 from textwrap import indent
 from typing import Any
 
-from keepstep.frameworks.pytorch.collectives import ANSWER_S, ask_ranks
+from keepstep.frameworks.pytorch.distributed.flight_recorder import ANSWER_S, ask_ranks
 from keepstep.frameworks.registry import FRAMEWORKS
-from keepstep.launcher.process_tree import descendants, os_state
+from keepstep.system.process_tree import descendants, os_state
 from workers.contract.agent_messages import Collective, ProcessStack, RankStacks, WaitsFor
 from workers.evidence.activity import (
     Counters,
@@ -35,7 +35,7 @@ from workers.evidence.activity import (
     waits_for_work,
     was_busy,
 )
-from workers.policy.collective_waits import is_overdue
+from workers.policy.diagnosis.collective_waits import is_overdue
 
 STACKS_S = 1.5  # time limit for py-spy
 WATCH_S = 2.0  # observation time; a working thread is scheduled several times in it, even on a busy machine
@@ -45,13 +45,16 @@ MAX_CHILDREN = 32  # per rank, whose stacks are taken; all are observed
 # Outer frames of every script: ours, and those of the interpreter that runs it.
 _OUTER_FRAMES = (
     "keepstep/launcher/start.py",
-    "keepstep/launcher/warm_launcher.py",
+    "keepstep/launcher/warm/warm_launcher.py",
     "keepstep/launcher/launcher.py",
     "keepstep/launcher/rank_process.py",
-    "keepstep/rank/program.py",
+    "keepstep/command/program.py",
     "<frozen runpy>",
 )
-_TIMERS = ("keepstep/rank/stopwatch.py", "keepstep/frameworks/pytorch/timing.py")  # they wrap calls of the script, in any of its threads
+_TIMERS = (
+    "keepstep/common/stopwatch.py",
+    "keepstep/frameworks/pytorch/monitoring/timing.py",
+)  # they wrap calls of the script, in any of its threads
 Threads = list[dict[str, Any]]
 NOT_TAKEN: tuple[Threads, str] = ([], f"KeepStep takes stacks of the first {MAX_CHILDREN} child processes of a rank only")
 TAKES_LOCK = re.compile(r"\.acquire\(|^\s*(async )?with [\w.\[\]'\"]+( as \w+)?:")  # matched against a line of source code

@@ -1,1 +1,1 @@
-"""The files that a job writes itself: its outputs, and copies of its folders in an object store."""
+"""The files that a script writes itself: its outputs, its checkpoints and its working folder."""

@@ -7,12 +7,12 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from keepstep.file_formats import is_whole
+from keepstep.common.file_formats import is_whole
 from keepstep.reasons import EventReason
 from workers.files.checkpoint_rules import OwnCheckpoint, find_gap
 from workers.files.mirror import Writing
 from workers.files.open_files import OpenFileLists
-from workers.files.own_checkpoints import Choice, OwnCheckpoints
+from workers.files.script_checkpoints import Choice, OwnCheckpoints
 from workers.files.script_files import GB, ScriptFiles, describe_limit
 from workers.files.tree import Changed, Tick
 

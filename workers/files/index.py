@@ -14,11 +14,11 @@ from typing import Annotated
 
 from pydantic import Field, TypeAdapter
 
-from keepstep.client.file_paths import is_plain_path
-from keepstep.snapshot.tree import StateError
-from workers.checkpoint.storage import RemoteFolder, open_folder
+from keepstep.common.validation.file_paths import is_plain_path
+from keepstep.state.tree import StateError
 from workers.files.json_entries import FLAT_OBJECT, STRING, split_entries
 from workers.files.script_files import BACKUP, KEPT, SCRIPT_TOPS
+from workers.storage.folders import RemoteFolder, open_folder
 from workers.system.memory_budget import MemoryBudget
 
 FOLDER, DATA = "files", "data"

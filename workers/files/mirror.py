@@ -18,12 +18,12 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from keepstep.client.file_paths import is_plain_path
-from keepstep.snapshot.tree import StateError
-from workers.checkpoint.storage import LocalFolder
+from keepstep.common.validation.file_paths import is_plain_path
+from keepstep.state.tree import StateError
 from workers.files.index import DATA, FOLDER, NEVER, TOPS, Generation, Index, Version, files_folder, newest, read_indexes
 from workers.files.script_files import BACKUP, SCRIPT_TOPS, is_transient, show_names
 from workers.files.tree import Changed, Tick, is_below, locate, read_unchanged, stamp, walk
+from workers.storage.folders import LocalFolder
 
 STATE = "mirror.json"
 INCOMING = "incoming"  # a file on its way from storage

@@ -6,7 +6,7 @@ import contextlib
 import os
 from collections.abc import Iterable
 
-from workers.checkpoint.storage import open_folder, read_small
+from workers.storage.folders import open_folder, read_small
 
 WRITING = "writing"
 

@@ -15,14 +15,14 @@ from typing import Annotated
 
 from pydantic import Field, TypeAdapter
 
-from keepstep.client.file_paths import is_plain_path
-from keepstep.snapshot.tree import StateError
-from workers.checkpoint.owner import FolderOwner, check
-from workers.checkpoint.storage import Readable, open_folder
+from keepstep.common.validation.file_paths import is_plain_path
+from keepstep.state.tree import StateError
 from workers.contract.group_spec import GroupSpec
 from workers.files.json_entries import FLAT_OBJECT, split_entries
 from workers.files.script_files import ScriptFiles
 from workers.files.tree import MAX_DEPTH, Tick, is_below, locate
+from workers.storage.folders import Readable, open_folder
+from workers.storage.owner import FolderOwner, check
 
 FOLDER = "outputs"
 MANIFEST_BYTES = 64 << 20

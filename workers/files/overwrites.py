@@ -17,10 +17,10 @@ from itertools import islice
 from pathlib import Path
 
 from keepstep.reasons import EventReason
-from workers.checkpoint.confinement import find_root
-from workers.checkpoint.storage import CHUNK
 from workers.files.script_files import GB, KEPT, OUTSIDE, SCRIPT_TOPS, ScriptFiles, describe_limit, is_transient, show_name, show_names
 from workers.files.tree import Changed, Tick, is_below
+from workers.storage.confinement import find_root
+from workers.storage.folders import CHUNK
 
 HELD = "held"
 MAX_FILES = 2000

@@ -14,8 +14,8 @@ from io import FileIO
 from itertools import count
 from pathlib import Path
 
-from workers.checkpoint.storage import CHUNK, LocalFolder, Untrusted
 from workers.files.tree import Changed, Tick, is_below, locate, read_unchanged, walk
+from workers.storage.folders import CHUNK, LocalFolder, Untrusted
 
 SCRIPT_TOPS = ("work", "saved")
 KEPT = "kept"  # what restarts have replaced, for the user

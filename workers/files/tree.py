@@ -8,7 +8,7 @@ import stat
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-from workers.checkpoint.storage import LocalFolder, RemoteFolder, Untrusted
+from workers.storage.folders import LocalFolder, RemoteFolder, Untrusted
 from workers.system.memory_budget import MemoryBudget
 
 MAX_DEPTH = 100  # each folder is opened from the top, so the cost grows with the square of the depth

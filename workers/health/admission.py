@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.accelerators.vendors import NVIDIA, Vendor, node_vendor
-from workers.agent.tcp_ports import PortBlock
-from workers.health.isolation import CallFailed, Child
+from workers.health.child_client import CallFailed, Child
+from workers.network.tcp_ports import PortBlock
 from workers.system.private_files import ownership_problem
 from workers.system.processes import SHM, TMP
 
@@ -120,7 +120,7 @@ def check_driver(vendor: Vendor, offered: int | None) -> str:
     remedy = f"run `{'nvidia-smi' if vendor is NVIDIA else 'amd-smi list'}` as this user and fix what it reports, {WITHOUT_GPUS}"
     try:
         with closing(Child()) as child:
-            child.send(f"{vendor.probe}.read_gpus", True)
+            child.send(f"probes.{vendor.probe}.read_gpus", True)
             reading = child.result(DRIVER_S)
     except (OSError, CallFailed) as error:
         raise Problem(f"the GPU driver does not answer ({error})", remedy) from None

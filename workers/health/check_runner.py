@@ -9,12 +9,12 @@ from dataclasses import dataclass, replace
 from importlib.util import find_spec
 
 from keepstep.accelerators.vendors import NVIDIA, node_vendor
-from workers.agent.tcp_ports import PortBlock
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus
-from workers.health.isolation import CallFailed, Child
+from workers.health.child_client import CallFailed, Child
 from workers.health.rules import HealthConfig
+from workers.network.tcp_ports import PortBlock
 
-SOLO_CHECKS = ("launch", "matrix", "memory", "disk", "shared_memory", "storage", "gpu")  # functions in checks.py
+SOLO_CHECKS = ("launch", "matrix", "memory", "disk", "shared_memory", "storage", "gpu")  # functions in checks/suite.py
 CHECKS = (*SOLO_CHECKS, "all_reduce", "network")
 LOOPBACK = "127.0.0.1"
 # If one rank could not take part, the errors of the others prove nothing.
@@ -90,7 +90,7 @@ class CheckRunner:
                     child = child or children.enter_context(closing(Child(self._env)))
                 except OSError as error:
                     return [CheckResult("launch", CheckStatus.FAILED, f"Python cannot start: {error}")]
-                child.send("checks.run", name, load_s, self._storage, len(self._gpus), name in self._failing)
+                child.send("checks.suite.run", name, load_s, self._storage, len(self._gpus), name in self._failing)
                 results.append(self._result(name, child, time.monotonic(), self._config.check_timeout_seconds + load_s))
                 if results[-1].status is CheckStatus.UNKNOWN:
                     child.close()
@@ -112,7 +112,7 @@ class CheckRunner:
             for local, (rank, child) in enumerate(zip(ranks, children, strict=True)):
                 gpu, meeting = local if rendezvous.gpus else None, (rendezvous.host, rendezvous.port)
                 # PyTorch tries twice to connect, and must give up before we do.
-                child.send("torch_checks.all_reduce", meeting, rank, size, address, gpu, limit_s / 6, name in self._failing)
+                child.send("checks.torch_checks.all_reduce", meeting, rank, size, address, gpu, limit_s / 6, name in self._failing)
             return combined([self._result(name, child, began, limit_s) for child in children])
 
     def _stuck(self, name: str) -> CheckResult | None:

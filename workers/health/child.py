@@ -17,7 +17,7 @@ def main() -> None:
     threading.Thread(target=_end_with_parent, daemon=True).start()
     for line in sys.stdin:
         function, arguments = json.loads(line)
-        module, name = function.split(".")
+        module, name = function.rsplit(".", 1)
         try:
             answer = {"result": getattr(import_module(f"workers.health.{module}"), name)(*arguments)}
         except Exception as error:

@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from workers.health import admission, storage_proof
 from workers.health.admission import Finding, Problem, run_check
 from workers.health.coverage import list_unavailable_checks, misses_gpu_faults
-from workers.health.devices import RealDevice
+from workers.health.probes.devices import RealDevice
 
 PROBE_S = 20.0
 

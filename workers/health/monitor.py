@@ -15,11 +15,8 @@ from pathlib import Path
 
 from keepstep.accelerators.vendors import NVIDIA, node_vendor
 from keepstep.frameworks.registry import FRAMEWORKS
-from keepstep.launcher.warm_rules import SHORT_MEMORY_PERCENT, to_start
-from keepstep.snapshot.room import cgroup_percent
-from workers.agent.tcp_ports import PortBlock
-from workers.agent.warm_inventory import trim_launchers
-from workers.agent.warm_launchers import FAILURES, WarmLauncher, node_folder, register_node
+from keepstep.launcher.warm.rules import SHORT_MEMORY_PERCENT, to_start
+from keepstep.system.free_memory import cgroup_percent
 from workers.contract.health import (
     RECORDED_MARK,
     CheckLevel,
@@ -34,14 +31,17 @@ from workers.contract.health import (
 )
 from workers.health import tracking
 from workers.health.check_runner import CheckRunner, Rendezvous
+from workers.health.child_client import Child
 from workers.health.coverage import list_unavailable_checks
-from workers.health.devices import IDLE_MEMORY_PERCENT, RealDevice, RecordedDevice
-from workers.health.isolation import Child
-from workers.health.memory import Memory, dump, load
+from workers.health.monitor_state import Memory, dump, load
+from workers.health.probes.devices import IDLE_MEMORY_PERCENT, RealDevice, RecordedDevice
+from workers.health.probes.spot import SpotWatcher
 from workers.health.recording import Recording, moment
 from workers.health.rules import HealthConfig
 from workers.health.signals import Reading
-from workers.health.spot import SpotWatcher
+from workers.launchers.warm_inventory import trim_launchers
+from workers.launchers.warm_launchers import FAILURES, WarmLauncher, node_folder, register_node
+from workers.network.tcp_ports import PortBlock
 from workers.system.background import Calls
 from workers.system.memory_limits import expire_warm_cgroups
 from workers.system.processes import SHM

@@ -8,7 +8,7 @@ from contextlib import closing
 from typing import Any
 
 from workers.health import signals
-from workers.health.devices import RealDevice
+from workers.health.probes.devices import RealDevice
 from workers.health.recording import WHOLE_NODE, difference
 from workers.health.rules import HealthConfig, meets
 from workers.health.tracking import LogLine

@@ -14,9 +14,9 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import TypeVar
 
-from workers.checkpoint.storage import local_path, open_folder
 from workers.health.admission import Problem
-from workers.health.isolation import Child
+from workers.health.child_client import Child
+from workers.storage.folders import local_path, open_folder
 from workers.system.background import Calls
 
 ANSWER_S = 20.0  # for each use of the storage

@@ -1,1 +1,1 @@
-"""The output of ranks: captured, masked and limited in size."""
+"""Captures, masks, stores and limits the output of ranks. Start with ``capture``."""

@@ -20,11 +20,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from keepstep.rank.mask import Mask, Stream
-from workers.logs.last_words import LastWords
+from keepstep.common.validation.secret_masking import Mask, Stream
+from workers.logs.fatal_lines import LastWords
+from workers.logs.object_store import RemoteLogs, RemoteParts
 from workers.logs.parts import LogParts
 from workers.logs.progress_bars import folded_lines, without_overwritten
-from workers.logs.remote import RemoteLogs, RemoteParts
 
 CHUNK = 1 << 18
 PIPE_BYTES = 1 << 20

@@ -13,8 +13,8 @@ import errno
 import os
 from pathlib import Path
 
-from workers.checkpoint.storage import LocalFolder
-from workers.logs.times import RECORD, SUFFIX
+from workers.logs.timestamps import RECORD, SUFFIX
+from workers.storage.folders import LocalFolder
 
 PART_BYTES = 64 << 20  # with its times
 MIN_PART_BYTES = 1 << 20  # per part, however small the disk is

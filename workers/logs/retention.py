@@ -9,9 +9,9 @@ import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from workers.checkpoint.storage import LocalFolder
 from workers.logs.parts import PART_BYTES
-from workers.logs.times import SUFFIX
+from workers.logs.timestamps import SUFFIX
+from workers.storage.folders import LocalFolder
 
 RANK_BYTES = 8 * PART_BYTES  # four generations with both parts full
 CHECK_BYTES = 1 << 20  # of new output between two checks

@@ -1,1 +1,4 @@
-"""The history of the metrics that a script passes to ``run.step``."""
+"""The history of the metrics that a script passes to ``run.step``, and checks of its loss.
+
+``recorder`` writes the history, and ``history`` reads it.
+"""

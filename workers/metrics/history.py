@@ -21,11 +21,11 @@ from typing import TypeVar
 import numpy as np
 
 from keepstep.protocol.status_page import MAX_STEP
-from keepstep.rank.metric_buffer import MAX_NAMES
-from workers.checkpoint.storage import File, RemoteFolder, open_folder
+from keepstep.rank.reporting.metric_buffer import MAX_NAMES
 from workers.contract.messages import LastStep
 from workers.metrics.segment import MAX_POINTS, Contents, Damaged, decode, encode, summarize
 from workers.metrics.series import STEP, TIME, Downsampler, Series, between, level_for
+from workers.storage.folders import File, RemoteFolder, open_folder
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")

@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.rank.metric_buffer import (
+from keepstep.rank.reporting.metric_buffer import (
     CAPACITY,
     FIRST_STEP,
     FREED,
@@ -35,9 +35,9 @@ from keepstep.rank.metric_buffer import (
 )
 from workers.contract.agent_messages import LossRise
 from workers.metrics.history import History
-from workers.metrics.jumps import STAGE, is_loss
+from workers.metrics.loss_jumps import STAGE, is_loss
+from workers.metrics.loss_rises import MAX_LOSSES, RiseWatch
 from workers.metrics.resume_check import PAST_STEPS, ResumeCheck, read_around
-from workers.metrics.rises import MAX_LOSSES, RiseWatch
 from workers.metrics.segment import LATEST, MAX_POINTS
 from workers.metrics.series import Series, between, from_values
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from workers.contract.group_spec import GroupSpec
 from workers.metrics.history import History
-from workers.metrics.jumps import STAGE, WINDOWS, Jump, Resume, find_jumps, is_loss
+from workers.metrics.loss_jumps import STAGE, WINDOWS, Jump, Resume, find_jumps, is_loss
 from workers.metrics.series import EMPTY, STEP, Series, between
 
 _log = logging.getLogger(__name__)

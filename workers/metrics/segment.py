@@ -15,7 +15,7 @@ from itertools import accumulate
 import numpy as np
 
 from keepstep.protocol.status_page import MAX_STEP
-from keepstep.rank.metric_buffer import MAX_NAME_BYTES, MAX_NAMES
+from keepstep.rank.reporting.metric_buffer import MAX_NAME_BYTES, MAX_NAMES
 from workers.metrics.series import COUNT, EMPTY, MEAN, STEP, TIME, Series, coarsen, from_values, level_for
 
 MAX_POINTS = 1 << 16  # of all metrics together

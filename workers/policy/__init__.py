@@ -1,1 +1,4 @@
-"""PURE: decisions about a group: blame, budgets, restarts, hangs, checkpoints and the state to restore."""
+"""PURE: every decision that a coordinator makes about its group.
+
+Start with ``restart``. The values that it takes and returns are in ``model``.
+"""

@@ -14,10 +14,10 @@ from keepstep.protocol.report import RankPhase, StepTimes
 from workers.contract.messages import Incident, Outcome, RankReport
 from workers.contract.protection import LaterStage
 from workers.contract.timesheet import Bucket, Timesheet
-from workers.policy.causes import Cause
-from workers.policy.counted_steps import resumed_step
-from workers.policy.group import Group, Stage
-from workers.policy.group_state import Books
+from workers.policy.diagnosis.counted_steps import resumed_step
+from workers.policy.model.causes import Cause
+from workers.policy.model.group import Group, Stage
+from workers.policy.model.group_state import Books
 
 RANKS_RUN = frozenset({Stage.LAUNCHING, Stage.TRAINING, Stage.ENDING})
 LAST_STAGES = frozenset({Stage.FINISHING, Stage.ENDING, Stage.SAVING, Stage.CLOSING, Stage.ENDED})

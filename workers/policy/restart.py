@@ -13,13 +13,31 @@ from dataclasses import replace
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, RankReport
 from workers.policy.accounting import keep_books, set_preparing
-from workers.policy.actions import Action, Launch, Release, TerminateRanks, Unstage
-from workers.policy.checkpointing import take_results, tend
-from workers.policy.copy_holding import direct_copies, keep_copy
-from workers.policy.counted_steps import follow_reporting, remember_counted
-from workers.policy.divergence import handle_divergence
-from workers.policy.ending import closing, end, end_idle, ended, finish, lose_group, saving
-from workers.policy.failing import (
+from workers.policy.checkpoints.checkpointing import take_results, tend
+from workers.policy.diagnosis.counted_steps import follow_reporting, remember_counted
+from workers.policy.diagnosis.incidents import now_training, remember_last_step, with_witnesses
+from workers.policy.diagnosis.lost_progress import remember_later_stage, remember_start
+from workers.policy.diagnosis.protection import judge_protection, remember_protection
+from workers.policy.diagnosis.rank_progress import has_served, report_nonfinite, settled, training_since
+from workers.policy.diagnosis.verdict import failed, judge, judge_success, judge_unseen_files, only_secondary, secondary
+from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
+from workers.policy.integrity.divergence import handle_divergence
+from workers.policy.integrity.replicas import compare_replicas, repair_replicas, separate_replicas
+from workers.policy.integrity.rollback import finish_rollback
+from workers.policy.integrity.second_try import settle_errors
+from workers.policy.integrity.step_replay import find_wrong_ending, release_held, warn_if_interrupted
+from workers.policy.integrity.verification import complete_incidents, is_needless_jump, judge_resume
+from workers.policy.membership.active_nodes import best_lineup, keep_roster
+from workers.policy.membership.lost_nodes import breaks
+from workers.policy.model.actions import Action, Launch, Release, TerminateRanks, Unstage
+from workers.policy.model.group import ONE_CLEANING_S, REPEAT_S, Decision, Group, Stage, Turn
+from workers.policy.model.observation import AGENT_LOST_S, AGENT_RETURN_S, Note, Observation, all_stopped, copying, gone_agents, ranks_of
+from workers.policy.preemption import at_rung, save_and_vacate, started_small, too_few_nodes
+from workers.policy.recovery.hang_check import check_hang
+from workers.policy.recovery.last_copy import save_copy
+from workers.policy.recovery.node_replacement import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
+from workers.policy.recovery.node_shutdowns import follow_shutdowns, has_own_progress, must_save_now, would_strand_files
+from workers.policy.recovery.on_failure import (
     LAUNCH_S,
     abandon_repeat,
     disturbance,
@@ -32,32 +50,14 @@ from workers.policy.failing import (
     start_timeout,
     stop_ranks,
 )
-from workers.policy.fetching import await_state, ranks_wait
-from workers.policy.group import ONE_CLEANING_S, REPEAT_S, Decision, Group, Stage, Turn
-from workers.policy.hang_check import check_hang
-from workers.policy.heartbeats import SHORTEST_S, heartbeat_s
-from workers.policy.incidents import now_training, remember_last_step, with_witnesses
-from workers.policy.last_copy import save_copy
-from workers.policy.lineup import best_lineup, keep_roster
-from workers.policy.lost_nodes import breaks
-from workers.policy.observation import AGENT_LOST_S, AGENT_RETURN_S, Note, Observation, all_stopped, copying, gone_agents, ranks_of
-from workers.policy.outputs import await_outputs
-from workers.policy.own_checkpoints import blame_checkpoint
-from workers.policy.protection import judge_protection, remember_protection
-from workers.policy.repeating import find_wrong_ending, release_held, warn_if_interrupted
-from workers.policy.replacing import after_loss, begin_move, finish_move, needs_new_lineup, replace_nodes
-from workers.policy.replicas import compare_replicas, repair_replicas, separate_replicas
-from workers.policy.restoring import locate, stage
-from workers.policy.rollback import finish_rollback
-from workers.policy.second_try import settle_errors
-from workers.policy.serving import needed, restart_after, tend_restarts
-from workers.policy.shutdowns import follow_shutdowns, has_own_progress, must_save_now, would_strand_files
-from workers.policy.starting_over import remember_later_stage, remember_start
-from workers.policy.storage_wait import await_storage, blame_storage
-from workers.policy.vacating import at_rung, save_and_vacate, started_small, too_few_nodes
-from workers.policy.verdict import failed, judge, judge_success, judge_unseen_files, only_secondary, secondary
-from workers.policy.verification import complete_incidents, is_needless_jump, judge_resume
-from workers.policy.watching import has_served, report_nonfinite, settled, training_since
+from workers.policy.recovery.output_wait import await_outputs
+from workers.policy.recovery.restore_choice import locate, stage
+from workers.policy.recovery.script_checkpoints import blame_checkpoint
+from workers.policy.recovery.serving_ranks import needed, restart_after, tend_restarts
+from workers.policy.recovery.state_wait import await_state, ranks_wait
+from workers.policy.recovery.storage_wait import await_storage, blame_storage
+from workers.policy.shutdown import closing, end, end_idle, ended, finish, lose_group, saving
+from workers.policy.snapshots.copy_holders import direct_copies, keep_copy
 
 REAL_CAUSE_S = 0.3  # wait this long for the real cause while all failures are secondary
 PLACING_S = 600.0  # for agents to start; generous, because Ray reports dead ones at once

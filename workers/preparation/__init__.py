@@ -1,1 +1,1 @@
-"""What a node makes before a job's ranks can start, and keeps for the next job."""
+"""Prepares a node for a job's ranks: code, packages, image and inputs. Start with ``node``."""

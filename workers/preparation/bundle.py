@@ -13,8 +13,8 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import IO
 
-from workers.checkpoint.storage import local_path
 from workers.preparation.context import UnusableJob
+from workers.storage.folders import local_path
 
 EVERYTHING = (".",)
 

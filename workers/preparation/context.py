@@ -18,12 +18,12 @@ from concurrent import futures
 from functools import cached_property
 from pathlib import Path
 
-from keepstep.client.variables import Expansion
-from keepstep.rank.mask import Mask
-from workers.checkpoint.storage import local_path, open_folder
+from keepstep.common.validation.env_expansion import Expansion
+from keepstep.common.validation.secret_masking import Mask
 from workers.contract.group_spec import GroupSpec
 from workers.contract.names import PREPARATION_LOGS
 from workers.preparation.cache import ROOT, Entry, NodeCache
+from workers.storage.folders import local_path, open_folder
 from workers.system.background import start_thread
 from workers.system.private_files import explain_planted
 

@@ -25,7 +25,6 @@ from packaging.version import Version
 import keepstep
 from keepstep.frameworks.site.sitecustomize import PATH_LINE
 from keepstep.protocol.sanitizing import cut_text
-from workers.checkpoint.storage import open_folder, read_small
 from workers.contract.group_spec import RuntimeSpec
 from workers.preparation import bundle, lock
 from workers.preparation.cache import set_writable
@@ -33,9 +32,10 @@ from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
 from workers.preparation.image import ImagePython, open_image
 from workers.preparation.interpreter import Interpreter
 from workers.preparation.lock import Lock
-from workers.preparation.resolving import lock_of_job
+from workers.preparation.resolver import lock_of_job
 from workers.preparation.runtime import Runtime
 from workers.preparation.uv import Uv, end_search_at
+from workers.storage.folders import open_folder, read_small
 
 KEEPSTEP = Path(keepstep.__file__).parent
 PACKAGES = "packages.txt"  # beside the environment, and in the folder of a job with ``setup``

@@ -23,15 +23,15 @@ from uv import find_uv_bin
 import keepstep
 from keepstep.accelerators.vendors import AMD, node_vendor
 from keepstep.launcher.container import NOT_STARTED, Container
-from workers.checkpoint.storage import local_path
 from workers.contract.group_spec import RuntimeSpec
-from workers.preparation import engines
+from workers.preparation import container_engines
+from workers.preparation.container_engines import APPTAINER, ENGINE, ENGINES, OPTIONS, Engine
 from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
-from workers.preparation.engines import APPTAINER, ENGINE, ENGINES, OPTIONS, Engine
+from workers.preparation.image_pull import Images
 from workers.preparation.input_mounts import list_input_mounts
 from workers.preparation.interpreter import FIND_PACKAGES, OLDEST, Interpreter
-from workers.preparation.pulling import Images
 from workers.preparation.uv import index_variables
+from workers.storage.folders import local_path
 from workers.system.private_files import make_private
 from workers.system.processes import LINKS, SHM, USERS_TMP, container_folder
 from workers.system.unix_users import own
@@ -106,10 +106,12 @@ def open_image(preparation: Preparation, runtime: RuntimeSpec) -> ImagePython:
     mounts, inputs = _mounts(preparation), list_input_mounts(preparation.spec.inputs)
     if odd := [path for path in (*mounts, *inputs.values(), *inputs) if set(path) & set(":,")]:
         raise CannotPrepare(f"runtime.image: no container can mount {odd[0]}, because that path has a colon or a comma")
-    hidden = engines.hidden_variables(preparation.env, variables, [*preparation.spec.env, *preparation.secrets], [*mounts, *inputs])
+    hidden = container_engines.hidden_variables(
+        preparation.env, variables, [*preparation.spec.env, *preparation.secrets], [*mounts, *inputs]
+    )
     command = engine.command(image, path, mounts, _devices(preparation), inputs)
     container = Container(command, env, hidden, sorted({*mounts, *inputs.values()}))
-    hidden_before_job = engines.hidden_variables(preparation.env, variables, (), [*mounts, *inputs])
+    hidden_before_job = container_engines.hidden_variables(preparation.env, variables, (), [*mounts, *inputs])
     prefix = container.prefix(preparation.tmp / ".container.json")
     return replace(python, prefix=prefix, env=variables, hidden=hidden_before_job, container=container)
 
@@ -154,8 +156,8 @@ def _limits() -> list[str]:
 
 
 def _devices(preparation: Preparation) -> list[str]:
-    gpus = engines.AMD if node_vendor() is AMD else engines.NVIDIA
-    return [gpus] * bool(preparation.spec.resources.gpus_per_node) + [engines.INFINIBAND] * os.path.isdir("/dev/infiniband")
+    gpus = container_engines.AMD if node_vendor() is AMD else container_engines.NVIDIA
+    return [gpus] * bool(preparation.spec.resources.gpus_per_node) + [container_engines.INFINIBAND] * os.path.isdir("/dev/infiniband")
 
 
 def _describe(images: Images, runtime: RuntimeSpec, image: str, folder: Path) -> None:

@@ -13,8 +13,8 @@ import stat
 from collections.abc import Iterable
 from pathlib import Path
 
-from workers.checkpoint.storage import local_path
 from workers.contract.group_spec import InputSpec
+from workers.storage.folders import local_path
 
 ROOT = Path("/keepstep-inputs")  # exists only in containers
 

@@ -24,16 +24,16 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from keepstep.client.folder_walk import walk
-from keepstep.client.upload_manifest import check_paths
-from keepstep.units import format_mib_or_gib
-from workers.checkpoint.storage import LocalFolder, Untrusted, open_folder
+from keepstep.client.transfer.folder_walk import walk
+from keepstep.client.transfer.upload_manifest import check_paths
+from keepstep.common.formatting.units import format_mib_or_gib
 from workers.contract.group_spec import InputSpec
 from workers.preparation.cache import ROOT, set_writable
 from workers.preparation.context import CHECK_S, CannotPrepare, ChangedInput, Preparation, UnusableJob
+from workers.preparation.input_listing import Listing, decode, difference, encode
 from workers.preparation.input_mounts import list_link_targets
-from workers.preparation.listing import Listing, decode, difference, encode
-from workers.preparation.sources import Source, Task, source_of
+from workers.preparation.input_sources import Source, Task, source_of
+from workers.storage.folders import LocalFolder, Untrusted, open_folder
 from workers.system.background import start_thread
 from workers.system.descriptors import path_of
 from workers.system.private_files import make_private

@@ -1,1 +1,1 @@
-"""Processes, files, disks and clocks of one machine."""
+"""One machine's processes, files, users, clocks and Ray settings."""

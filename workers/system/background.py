@@ -3,7 +3,7 @@
 Each call runs in its own daemon thread. So a call that hangs blocks neither the event loop, nor other calls, nor the exit of the process.
 We cannot stop such a thread. It counts toward the limit of its ``Calls`` until it returns, and it must do no harm if it finishes late.
 
-Only ``api.server.threads`` has pools of its own: a request that could not begin in time must never run.
+Only ``api.http.threads`` has pools of its own: a request that could not begin in time must never run.
 """
 
 from __future__ import annotations

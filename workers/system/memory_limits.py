@@ -15,8 +15,8 @@ from pathlib import Path
 
 import psutil
 
-from keepstep.launcher.process_tree import send_signal
-from keepstep.snapshot.cgroups import memory_groups
+from keepstep.system.cgroups import memory_groups
+from keepstep.system.process_tree import send_signal
 
 PREFIX = "keepstep-"  # then the node's mark
 WARM_PREFIX = "keepstep-warm."  # then the uid

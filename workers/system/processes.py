@@ -20,7 +20,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import BinaryIO
 
-from keepstep.launcher.process_tree import send_signal
+from keepstep.system.process_tree import send_signal
 from workers.contract.names import JOB
 from workers.system import memory_limits
 from workers.system.file_rights import FileUser, file_rights_of

@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.exposed_secrets import exposed
+from keepstep.common.validation.secret_detection import exposed
 from workers.system.descriptors import FOLDER_HANDLE, change_owner, closing
 from workers.system.ray_token import TOKEN, TOKEN_FILE, find_token_file, is_token_required
 

@@ -11,8 +11,8 @@ from typing import Annotated
 import typer
 
 from api.cli.commands.settings import load_settings
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, StateDir
+from keepstep.cli.output import show
 from orchestrator.errors import Locked
 from orchestrator.state_folder import prepare_state_dir
 

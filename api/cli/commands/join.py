@@ -12,10 +12,10 @@ import typer
 from api.cli.commands.machine import Address, Cpus, Gpus, Labels, Memory, Name, parse_labels
 from api.cli.commands.server import Service
 from api.cli.service import systemd, units
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson
+from keepstep.cli.output import show
+from keepstep.client.discovery import state_folder
 from keepstep.client.errors import SettingsError
-from keepstep.client.finding import state_folder
 
 TOKEN_VARIABLE = "KEEPSTEP_JOIN_TOKEN"
 NodeStateDir = Annotated[
@@ -44,8 +44,8 @@ def join(
     After that, `keepstep join` alone continues with the same options. It needs no token.
     """
     from api.cli.service import node as node_service
-    from api.joining import applicant, membership
-    from orchestrator.adapters.ray.network_node import Machine
+    from api.joining import join_client, membership
+    from orchestrator.adapters.ray.cluster.network_node import Machine
 
     say = (lambda _: None) if as_json else show.remark
     folder = _choose_service_folder(state_dir) if service else state_folder(state_dir)
@@ -56,7 +56,7 @@ def join(
     elif url is not None:
         membership.require_no_node(folder)
         say("checking this machine ...")
-        membership.save(folder, applicant.apply(url, join_token, machine))
+        membership.save(folder, join_client.apply(url, join_token, machine))
     elif token is not None or machine != Machine():
         raise SettingsError("URL: is missing; add your options to the line that `keepstep node add` prints on the server")
     if not service:

@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson
+from keepstep.cli.output import show
 from keepstep.client.errors import SettingsError
 
 NO_TLS = "warning: tokens and secrets cross the network in clear, and projects cannot have Unix users. Set RAY_USE_TLS=1 on all machines"
@@ -50,7 +50,7 @@ def head(
     RAY_AUTH_MODE=token and the same RAY_AUTH_TOKEN on all machines, or everyone in the network can run programs on them.
     """
     from api.cli.node_supervisor import run_node
-    from orchestrator.adapters.ray.network_node import Machine
+    from orchestrator.adapters.ray.cluster.network_node import Machine
 
     _announce_start(as_json)
     run_node(Machine(address, cpus, gpus, memory_gb, temp_dir, name=name), as_json, port=port)
@@ -72,7 +72,7 @@ def worker(
     On SIGTERM or Ctrl-C, its jobs save or move first, for at most KEEPSTEP_DRAIN_SECONDS (default 300).
     """
     from api.cli.node_supervisor import NodeOrder, NodeSupervisor
-    from orchestrator.adapters.ray.network_node import Machine
+    from orchestrator.adapters.ray.cluster.network_node import Machine
     from orchestrator.settings import load
 
     cluster = cluster or load().ray_address
@@ -103,7 +103,7 @@ def record(
     import yaml
 
     from workers.health import recorder
-    from workers.health.files import load_config
+    from workers.health.config_files import load_config
 
     with file.open("w", buffering=1) as output:  # the file is usable even if the machine crashes
         if not as_json:

@@ -21,16 +21,16 @@ import typer
 from api import server_record
 from api.cli.commands.settings import load_settings
 from api.cli.service import systemd
-from keepstep.cli.commands import show
 from keepstep.cli.commands.nodes import show_invitation
 from keepstep.cli.commands.options import AsJson, StateDir
+from keepstep.cli.output import show
+from keepstep.client.discovery import LOGIN_FILE, record
 from keepstep.client.errors import SettingsError
-from keepstep.client.finding import LOGIN_FILE, record
-from orchestrator import remembered
+from orchestrator import saved_options
 from orchestrator.roles import Role
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Invitation
+    from keepstep.schemas import Invitation
     from orchestrator.settings import Settings
 
 DOWN_SIGNAL = signal.SIGINT
@@ -180,7 +180,7 @@ def explain_join_obstacle(chosen: Settings) -> str | None:
     """Return what keeps other machines out, if the user seems to expect them."""
     if chosen.ray_address is None and chosen.host in ("0.0.0.0", "::"):
         return f"With {chosen.host}, other machines reach only the API. To let them join, give `--host` this machine's address."
-    if not (chosen.ray_address or chosen.cluster_host) and remembered.load_network(chosen.state_dir):
+    if not (chosen.ray_address or chosen.cluster_host) and saved_options.load_network(chosen.state_dir):
         return "Machines that had joined stay out, and jobs that need them wait. To let them back in, restart with `--host` as before."
     if chosen.cluster_host and chosen.storage == chosen.default_storage:
         return (
@@ -197,7 +197,7 @@ def _prints_to_journal() -> bool:
 
 
 def _explain_slow_start() -> None:
-    from orchestrator.busy import busy
+    from orchestrator.machine_load import busy
 
     show.remark(f"still starting: {busy() or 'Ray takes longer than usual'}; the server should be ready within a few minutes")
 
@@ -225,7 +225,7 @@ def down(
     # Hold the lock, so that no server starts on this cluster while it is being stopped.
     with server_record.only_one(chosen.state_dir) if chosen.state_dir.is_dir() else nullcontext():
         had_cluster, jobs = maintenance.end_cluster(chosen, not force, say)
-        remembered.forget_host(chosen.state_dir)
+        saved_options.forget_host(chosen.state_dir)
         jobs += maintenance.save_jobs(chosen, say) if save_jobs and chosen.ray_address else []
     if as_json:
         gone = {name: name in ended for name in server_record.NAMES}

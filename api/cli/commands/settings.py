@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from keepstep.client.finding import state_folder
+from keepstep.client.discovery import state_folder
 
 if TYPE_CHECKING:
     from orchestrator.settings import Settings

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from keepstep.client.answers import Incident
+from keepstep.schemas import Incident
 
 MIB, GIB = 1 << 20, 1 << 30
 HANG_S = 60  # the jobs' limit for a hang without proof

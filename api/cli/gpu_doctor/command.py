@@ -15,8 +15,8 @@ from api.cli.gpu_doctor.checks import EXPECTED, Check, Gpu, judge_fault, judge_m
 from api.cli.gpu_doctor.jobs import job_spec, run_job
 from api.cli.temporary_server import NotStarted, NotStopped, temporary_server, time_limit
 from keepstep.accelerators.vendors import NUMBERING, VENDORS
-from keepstep.cli.commands import show
-from keepstep.snapshot.room import free_bytes
+from keepstep.cli.output import show
+from keepstep.system.free_memory import free_bytes
 
 LIMIT_S = 25 * 60  # more than the limits of all steps together
 

@@ -11,9 +11,9 @@ from typing import Any
 
 from api.cli.gpu_doctor.checks import EXPECTED, HANG_S, Outcome
 from keepstep.client.client import FINAL, Client
-from keepstep.client.drills import FAULTS
 from keepstep.client.errors import ClientError
 from keepstep.reasons import EventReason
+from keepstep.schemas.drills import FAULTS
 
 JOB_S, CANCEL_S, POLL_S = 240, 30, 0.25
 REPORTED = re.compile(r"^\[rank (\d+)\] .*doctor=(\{.*?\}).*\n?", re.MULTILINE)

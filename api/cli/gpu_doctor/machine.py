@@ -18,10 +18,10 @@ import psutil
 
 from api.cli.gpu_doctor.checks import Gpu
 from keepstep.accelerators.vendors import VISIBILITY
-from keepstep.client.exposed_secrets import exposed
-from keepstep.units import format_bytes
-from orchestrator.adapters.ray.local_gpus import usable_gpus
-from workers.health.isolation import CallFailed, Child
+from keepstep.common.formatting.units import format_bytes
+from keepstep.common.validation.secret_detection import exposed
+from orchestrator.adapters.ray.cluster.local_gpus import usable_gpus
+from workers.health.child_client import CallFailed, Child
 
 INVENTORY_S = 120  # a first import of torch from a network disk is slow
 SETTINGS = re.compile("|".join(("(TORCH_)?[NR]CCL_", *VISIBILITY)))
@@ -31,9 +31,9 @@ SHORTEST_SECRET = 6  # hiding values such as "1" would garble the report
 
 
 def find_gpus() -> tuple[dict[str, Any], list[Gpu] | None]:
-    """Return the result of ``workers.health.inventory``, and its GPUs."""
+    """Return the result of ``workers.health.gpu_inventory``, and its GPUs."""
     with closing(Child({"PYTHONWARNINGS": "ignore"})) as child:  # they would print paths in the home folder
-        child.send("inventory.inventory")
+        child.send("gpu_inventory.inventory")
         try:
             found = child.result(INVENTORY_S)
         except (CallFailed, ChildProcessError, TimeoutError) as error:

@@ -7,22 +7,25 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from api.cli.service import systemd, units
-from api.joining import applicant, membership, messages
+from api.joining import join_client, membership, messages
 from api.joining.pinned_server import PinnedServer
-from orchestrator.adapters.ray import node_drain
-from orchestrator.adapters.ray.network_node import Machine
+from orchestrator.adapters.ray.cluster import node_drain
+from orchestrator.adapters.ray.cluster.network_node import Machine
 
 NOTICE_S = 5.0  # for the server to see that the node has left
 
 
 def replace_membership(state_dir: Path, url: str, token: str, machine: Machine, say: Callable[[str], None]) -> None:
-    """Join again while the service runs, and leave it stopped. If a check fails, it continues as before. Raises as ``applicant.apply``."""
+    """Join again while the service runs, and leave it stopped.
+
+    If a check fails, it continues as before. Raises as ``join_client.apply``.
+    """
     PinnedServer(url, token).ask(messages.FACTS, None, messages.ServerFacts)  # an expired token must not interrupt jobs
     systemd.stop(units.NODE, say)
     try:
         say("checking this machine ...")
         time.sleep(NOTICE_S)
-        membership.save(state_dir, applicant.apply(url, token, machine))
+        membership.save(state_dir, join_client.apply(url, token, machine))
     except BaseException:
         systemd.start(units.NODE)
         raise

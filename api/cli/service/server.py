@@ -15,15 +15,15 @@ from api import server_record
 from api.cli.service import systemd, units
 from api.joining.gate import make_invitation, read_pin
 from api.joining.tokens import LIFETIME_S, JoinToken
-from keepstep.client.answers import Invitation
+from keepstep.client.discovery import ServerRecord, record, state_folder
 from keepstep.client.errors import SettingsError
-from keepstep.client.finding import ServerRecord, record, state_folder
+from keepstep.schemas import Invitation
 from orchestrator import maintenance
 from orchestrator.adapters.db.engine import sqlite_path
-from orchestrator.adapters.ray import embedded_cluster
-from orchestrator.adapters.ray.cluster_network import resolve_host
+from orchestrator.adapters.ray.cluster import embedded_cluster
+from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
 from orchestrator.errors import Unavailable
-from orchestrator.remembered import load_storage
+from orchestrator.saved_options import load_storage
 from orchestrator.settings import Settings
 from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import is_own, owner

@@ -1,0 +1,1 @@
+"""PURE: draws charts as SVG that needs no script."""

@@ -1,0 +1,1 @@
+"""The endpoints of the web pages. They load data, handle forms, and choose a template."""

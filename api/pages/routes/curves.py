@@ -8,16 +8,16 @@ from typing import Annotated, Literal
 
 from fastapi import APIRouter, Query, Request, Response
 
+from api.http import threads
+from api.http.errors import invalid
 from api.pages.charts.lines import MAX_SERIES
 from api.pages.rendering import page
 from api.pages.routes.job_list import Search
 from api.pages.views.curves import MAX_BANDS, JobCurve, chart
 from api.pages.views.timeline import Curve, main_metric
-from api.server import threads
-from api.server.context import ServerContext
-from api.server.errors import invalid
-from keepstep.client.answers import FieldProblem
-from orchestrator.core.model import Job
+from api.rest.dependencies import ServerContext
+from keepstep.schemas import FieldProblem
+from orchestrator.core.model.entities import Job
 from orchestrator.errors import Unavailable
 from orchestrator.use_cases import UseCases
 

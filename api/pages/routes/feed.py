@@ -7,12 +7,12 @@ from typing import Literal
 
 from fastapi import APIRouter, Request, Response
 
+from api.http import threads
 from api.pages.formats import DAY
 from api.pages.rendering import page
 from api.pages.views import feed
-from api.server import threads
-from api.server.context import Cursor, ServerContext
-from orchestrator.core.feed import FeedItem, Topic, rank_overview
+from api.rest.dependencies import Cursor, ServerContext
+from orchestrator.core.insights.feed import FeedItem, Topic, rank_overview
 from orchestrator.core.nodes.advice import NodeStatus
 from orchestrator.use_cases import UseCases
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from fastapi import APIRouter, Request, Response
 
+from api.http import threads
+from api.http.pagination import page_of
 from api.pages import rendering
-from api.server import threads
-from api.server.context import Cursor, Ref, ServerContext
-from api.server.pagination import page_of
-from api.server.routes.files import STORAGE
+from api.rest.dependencies import Cursor, Ref, ServerContext
+from api.rest.routes.files import STORAGE
 
 PAGE = 200
 router = APIRouter(route_class=threads.Route)

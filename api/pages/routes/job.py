@@ -11,6 +11,8 @@ from typing import Annotated, Any
 
 from fastapi import APIRouter, Query, Request, Response
 
+from api.http import threads
+from api.http.pagination import page_of
 from api.pages import rendering, reports
 from api.pages.charts import bars, strips
 from api.pages.charts.axes import Scale
@@ -20,20 +22,18 @@ from api.pages.views.gpu_chart import build_gpu_chart
 from api.pages.views.headline import headline
 from api.pages.views.incidents import IncidentView, frequent_node, longest
 from api.pages.views.timeline import Curve, main_metric, ranges, timeline
-from api.server import threads
-from api.server.context import Cursor, Number, Ref, ServerContext
-from api.server.pagination import page_of
-from keepstep.client.losses import loss_text
-from orchestrator.core import job_warnings
-from orchestrator.core.at_risk import at_risk, describe_copy, describe_cost
-from orchestrator.core.failure_advice import advise_after_failure
-from orchestrator.core.model import Event, Job
-from orchestrator.core.spec_defaults import chosen_values
-from orchestrator.core.states import JobState
+from api.rest.dependencies import Cursor, Number, Ref, ServerContext
+from keepstep.common.formatting.failure_cost import loss_text
+from orchestrator.core.insights import job_warnings
+from orchestrator.core.insights.failure_advice import advise_after_failure
+from orchestrator.core.insights.work_at_risk import at_risk, describe_copy, describe_cost
+from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.model.states import JobState
+from orchestrator.core.submission.spec_defaults import chosen_values
 from orchestrator.errors import Refused, Unavailable
-from orchestrator.jobs.costs import Ledger
-from orchestrator.jobs.files import JobFile
-from orchestrator.jobs.metric_history import MetricHistory
+from orchestrator.services.jobs.results.costs import Ledger
+from orchestrator.services.jobs.results.files import JobFile
+from orchestrator.services.jobs.results.metric_history import MetricHistory
 from orchestrator.use_cases import UseCases
 from workers.contract.messages import Incident
 

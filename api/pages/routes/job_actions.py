@@ -8,13 +8,13 @@ from collections.abc import Callable
 from fastapi import APIRouter, Request, Response
 from pydantic import Field
 
+from api.http import threads
+from api.http.errors import ApiProblem
 from api.pages.forms import Form, validated
 from api.pages.rendering import TEMPLATES, page, redirect
 from api.pages.views.job_actions import FAULTS, offered
-from api.server import threads
-from api.server.context import Ref, ServerContext
-from api.server.errors import ApiProblem
-from api.server.routes.jobs import ChangeRequest, DrillRequest
+from api.rest.dependencies import Ref, ServerContext
+from api.rest.routes.jobs import ChangeRequest, DrillRequest
 
 router = APIRouter(prefix="/jobs/{ref}", route_class=threads.Route)
 TEMPLATES.globals["actions_of"] = offered

@@ -7,14 +7,14 @@ from urllib.parse import urlencode
 
 from fastapi import APIRouter, Query, Request, Response
 
+from api.http import threads
+from api.http.errors import ApiProblem
 from api.pages.charts.strips import USES, barcode
 from api.pages.rendering import page
 from api.pages.views import job_list, nodes
-from api.server import threads
-from api.server.context import Cursor, ServerContext
-from api.server.errors import ApiProblem
-from api.server.routes.jobs import parse_labels
-from orchestrator.core.states import ACTIVE, JobState
+from api.rest.dependencies import Cursor, ServerContext
+from api.rest.routes.jobs import parse_labels
+from orchestrator.core.model.states import ACTIVE, JobState
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(route_class=threads.Route)

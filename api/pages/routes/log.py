@@ -7,12 +7,12 @@ from typing import Annotated
 from fastapi import APIRouter, Query, Request, Response
 from pydantic import BeforeValidator, NonNegativeInt
 
+from api.http import threads
+from api.http.errors import ApiProblem
 from api.pages.rendering import page
 from api.pages.views.log import rows
-from api.server import threads
-from api.server.context import Ref, ServerContext
-from api.server.errors import ApiProblem
-from api.server.routes.logs import find_lines
+from api.rest.dependencies import Ref, ServerContext
+from api.rest.routes.logs import find_lines
 from orchestrator.adapters.storage.log_search import MAX_LINES, MAX_S, Found
 from orchestrator.errors import Unavailable
 

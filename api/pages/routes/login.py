@@ -7,10 +7,11 @@ from contextlib import suppress
 
 from fastapi import APIRouter, Request, Response
 
+from api.http import connections
+from api.http.errors import ApiProblem
 from api.pages import forms
 from api.pages.rendering import page, redirect
-from api.server import auth, connections, credentials, sessions, single_sign_on
-from api.server.errors import ApiProblem
+from api.security import auth, credentials, sessions, single_sign_on
 from orchestrator.errors import Unavailable
 from orchestrator.principal import Principal
 

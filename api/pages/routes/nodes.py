@@ -7,21 +7,21 @@ from typing import Literal
 
 from fastapi import APIRouter, Request, Response
 
+from api.http import threads
+from api.http.pagination import page_of
 from api.pages.forms import Form, validated
 from api.pages.rendering import page, redirect
 from api.pages.routes.job_list import Search
 from api.pages.views import nodes
 from api.pages.views.gpu_chart import build_gpu_chart
-from api.server import threads
-from api.server.answers.nodes import HISTORY
-from api.server.context import Cursor, ServerContext
-from api.server.pagination import page_of
-from api.server.routes.nodes import Name, NodeRequest
-from orchestrator.core.model import Wish
+from api.rest.dependencies import Cursor, ServerContext
+from api.rest.routes.nodes import Name, NodeRequest
+from api.rest.serializers.nodes import HISTORY
+from orchestrator.core.model.entities import Wish
 from orchestrator.core.nodes.records import DAY, NodeRecord
-from orchestrator.core.spec_errors import InvalidSpec
+from orchestrator.core.spec.errors import InvalidSpec
 from orchestrator.errors import Refused
-from orchestrator.node_service import NodeService
+from orchestrator.services.node_service import NodeService
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(route_class=threads.Route)

@@ -11,25 +11,25 @@ from typing import IO, Literal
 from fastapi import APIRouter, Request, Response
 from pydantic import BaseModel, Field
 
+from api.http import threads
+from api.http.errors import ApiProblem
 from api.pages import forms
 from api.pages.rendering import page, redirect
 from api.pages.views import spec_form
-from api.server import threads
-from api.server.answers.jobs import plan_answer
-from api.server.context import Ref, ServerContext
-from api.server.errors import ApiProblem
-from api.server.routes.jobs import RetryRequest, fingerprint
-from api.server.submissions import LIMITS, stage_code, store_code
+from api.rest.dependencies import Ref, ServerContext
+from api.rest.routes.jobs import RetryRequest, fingerprint
+from api.rest.serializers.jobs import plan_answer
+from api.rest.submissions import LIMITS, stage_code, store_code
 from keepstep.client.errors import BadInput
 from orchestrator.adapters.storage.zip_check import BadBundle
-from orchestrator.core.model import Job
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.spec_changes import with_changes
-from orchestrator.core.spec_defaults import chosen_values, open_fields, reopen_resources
-from orchestrator.core.spec_errors import FieldError, InvalidSpec
-from orchestrator.core.verbs import Verb
+from orchestrator.core.lifecycle.allowed_requests import Verb
+from orchestrator.core.model.entities import Job
+from orchestrator.core.spec.changes import with_changes
+from orchestrator.core.spec.errors import FieldError, InvalidSpec
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.submission.spec_defaults import chosen_values, open_fields, reopen_resources
 from orchestrator.errors import Forbidden, NotFound, Refused, Unavailable
-from orchestrator.jobs.service import check
+from orchestrator.services.jobs.service import check
 from orchestrator.use_cases import UseCases
 
 router = APIRouter(route_class=threads.Route)

@@ -9,11 +9,11 @@ from urllib.parse import urlencode
 from fastapi import APIRouter, Request, Response
 from fastapi.responses import StreamingResponse
 
+from api.http import threads
 from api.pages.rendering import page
-from api.server import threads
-from api.server.answers.people import audit_answer
-from api.server.context import Cursor, ServerContext
-from api.server.routes.audit import Filter, filters
+from api.rest.dependencies import Cursor, ServerContext
+from api.rest.routes.audit import Filter, filters
+from api.rest.serializers.accounts import audit_answer
 
 router = APIRouter(route_class=threads.Route)
 EXPORT_PAGE = 1000

@@ -8,18 +8,18 @@ from urllib.parse import urlencode
 
 from fastapi import APIRouter, Request, Response
 
+from api.http import threads
+from api.http.errors import invalid
+from api.http.pagination import page_of
 from api.pages.charts import bars
 from api.pages.formats import DAY
 from api.pages.rendering import page
 from api.pages.views import usage
-from api.server import threads
-from api.server.answers.costs import group_answer
-from api.server.context import Cursor, ServerContext
-from api.server.errors import invalid
-from api.server.pagination import page_of
-from api.server.routes.costs import check_grouping
+from api.rest.dependencies import Cursor, ServerContext
+from api.rest.routes.costs import check_grouping
+from api.rest.serializers.costs import group_answer
 from keepstep.cli.commands.costs import write_csv
-from keepstep.client.answers import FieldProblem
+from keepstep.schemas import FieldProblem
 
 MAX_DAYS = 1100
 router = APIRouter(route_class=threads.Route)

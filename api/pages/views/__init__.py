@@ -1,0 +1,1 @@
+"""PURE: turns records into the rows, figures and sentences that templates show."""

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from api.pages import formats
 from api.pages.charts.lines import Axis, Chart, Point, Series
-from keepstep.client.answers import MetricPoint
-from orchestrator.core.model import Job
+from keepstep.schemas import MetricPoint
+from orchestrator.core.model.entities import Job
 
 MAX_BANDS = 4  # more would hide the lines
 UNITS = {"Days": formats.DAY, "Hours": formats.HOUR, "Minutes": formats.MINUTE}

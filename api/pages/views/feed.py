@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 from api.pages.formats import local
 from keepstep.reasons import EventReason, Reason
-from orchestrator.core.feed import NOTABLE, FeedItem, Tone, Topic, reasons
-from orchestrator.core.job_warnings import CURED_BY, is_cured
-from orchestrator.core.model import Event, Job
+from orchestrator.core.insights.feed import NOTABLE, FeedItem, Tone, Topic, reasons
+from orchestrator.core.insights.job_warnings import CURED_BY, is_cured
+from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.advice import Advice, NodeStatus
 from orchestrator.core.nodes.records import KEEPSTEP, NodeReason
-from orchestrator.core.states import JobState
 
 FILTERS = {
     "notable": "All notable",

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from api.pages import formats
 from api.pages.charts.axes import Scale, time_ticks
 from api.pages.charts.lines import Axis, Chart, Point, Series
-from orchestrator.core.gpu_use import GpuSample, PercentRange, is_gap
+from orchestrator.core.insights.gpu_use import GpuSample, PercentRange, is_gap
 
 PERCENT = Axis("Mean of the GPUs, with the lowest and the highest", "{:.0f}%".format, ticks=(0, 25, 50, 75, 100))
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from keepstep.client.speed import speed
-from orchestrator.core.cost_forecast import CostForecast, CostStop, estimate_stop_time
-from orchestrator.core.estimates import estimated_start
+from keepstep.common.formatting.speed import speed
+from orchestrator.core.ledger.cost_forecast import CostForecast, CostStop, estimate_stop_time
 from orchestrator.core.ledger.totals import FAILURES, Totals
-from orchestrator.core.model import Job
-from orchestrator.core.states import JobState
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import JobState
+from orchestrator.core.placement.estimates import estimated_start
 from workers.contract.messages import RankReport
 
 QUIET_S, QUIET_STEPS = 60.0, 5  # a pause must exceed both to be mentioned

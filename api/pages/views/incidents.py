@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from keepstep.protocol.report import Source
-from orchestrator.core.model import Event
-from orchestrator.core.recovery_advice import recovery_advice
+from orchestrator.core.insights.recovery_advice import recovery_advice
+from orchestrator.core.model.entities import Event
 from workers.contract.messages import FailureClass, FollowUp, Incident
 
 TITLES = {

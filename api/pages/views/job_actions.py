@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from keepstep.client.drills import Fault
-from orchestrator.core.model import Job
-from orchestrator.core.states import Desired, JobState
-from orchestrator.core.verbs import Effect, Verb, effect
+from keepstep.schemas.drills import Fault
+from orchestrator.core.lifecycle.allowed_requests import Effect, Verb, effect
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import Desired, JobState
 
 FAULTS: dict[Fault, str] = {
     "kill": "Kill the rank",

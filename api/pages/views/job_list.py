@@ -8,14 +8,14 @@ from dataclasses import dataclass
 
 from api.pages.charts.strips import rail
 from api.pages.formats import ago, count, plural
-from keepstep.client.speed import speed
+from keepstep.common.formatting.speed import speed
 from keepstep.reasons import Reason
-from orchestrator.core.cost_forecast import CostForecast, CostStop, estimate_stop_time
-from orchestrator.core.estimates import estimated_start, steps_per_second
+from orchestrator.core.ledger.cost_forecast import CostForecast, CostStop, estimate_stop_time
 from orchestrator.core.ledger.totals import Totals
-from orchestrator.core.model import Job
-from orchestrator.core.spec_sections import Resources
-from orchestrator.core.states import Desired, JobState
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.placement.estimates import estimated_start, steps_per_second
+from orchestrator.core.spec.sections import Resources
 
 FIRST_WORD = re.compile(r"^[a-z]+(?=[ :,]|$)")  # not a field or a file, whose case matters
 

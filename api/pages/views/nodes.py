@@ -15,7 +15,7 @@ from urllib.parse import quote
 from api.pages.charts.strips import Capacity
 from orchestrator.core.nodes.advice import NodeStatus
 from orchestrator.core.nodes.records import NodeRecord
-from orchestrator.node_service import NodeView
+from orchestrator.services.node_service import NodeView
 from workers.contract.health import HealthAction, Usage
 
 SHADES = (5, 40, 70, 88)  # percent at which the next darker shade begins

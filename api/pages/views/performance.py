@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from statistics import median_low
 from typing import NamedTuple
 
-from keepstep.client.buckets import BUCKETS
+from keepstep.common.formatting.ledger_buckets import BUCKETS
 from keepstep.protocol.report import RankPhase
-from orchestrator.core.bottleneck import BottleneckKind, mean_step
+from orchestrator.core.insights.bottleneck import BottleneckKind, mean_step
 from orchestrator.core.ledger.totals import FAILURES, WASTES, Totals
 from workers.contract.messages import RankReport, RankState
 from workers.contract.timesheet import Bucket
-from workers.policy.verdict import failed
+from workers.policy.diagnosis.verdict import failed
 
 # By color: the name, and the ledger's rows that it covers.
 USES = {

@@ -6,12 +6,12 @@ from typing import Any
 
 import yaml
 
-from api.server.submissions import validate_spec
-from keepstep.client import job_file
-from keepstep.client.exposed_secrets import exposed
-from orchestrator.core.spec import JobSpec, dump, without_values
-from orchestrator.core.spec_errors import FieldError, InvalidSpec
-from orchestrator.core.spec_sections import FOLLOW_GPUS
+from api.rest.submissions import validate_spec
+from keepstep.client.submission import job_file
+from keepstep.common.validation.secret_detection import exposed
+from orchestrator.core.spec.errors import FieldError, InvalidSpec
+from orchestrator.core.spec.job_spec import JobSpec, dump, without_values
+from orchestrator.core.spec.sections import FOLLOW_GPUS
 
 EXAMPLE = """\
 name: my-training

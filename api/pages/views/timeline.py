@@ -12,8 +12,8 @@ from api.pages import formats
 from api.pages.charts.axes import Scale
 from api.pages.charts.timeline import Mark, Point, Timeline
 from api.pages.views.incidents import IncidentView
-from orchestrator.core.model import Attempt, Checkpoint, Job
-from orchestrator.core.states import JobState
+from orchestrator.core.model.entities import Attempt, Checkpoint, Job
+from orchestrator.core.model.states import JobState
 from workers.contract.messages import Incident
 
 RECENT = {"24h": ("24 h", 86400), "6h": ("6 h", 21600), "1h": ("1 h", 3600), "10min": ("10 min", 600)}

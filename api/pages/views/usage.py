@@ -11,12 +11,12 @@ from typing import NamedTuple
 from api.pages import formats
 from api.pages.charts.lines import Axis, Chart, Point, Series
 from api.pages.views.performance import USES
-from keepstep.client.buckets import OVERHEAD
-from keepstep.units import format_amount
-from orchestrator.core.ledger.idle import Idle, IdleReport
-from orchestrator.core.ledger.periods import Buckets
+from keepstep.common.formatting.ledger_buckets import OVERHEAD
+from keepstep.common.formatting.units import format_amount
+from orchestrator.core.ledger.idle_gpus import Idle, IdleReport
 from orchestrator.core.ledger.totals import FAILURES, WASTES, Totals
-from orchestrator.jobs.costs import UsageGroup
+from orchestrator.core.model.periods import Buckets
+from orchestrator.services.jobs.results.costs import UsageGroup
 from workers.contract.timesheet import Bucket
 
 GPU_HOURS, CPU_HOURS = "GPU hours", "CPU hours"

@@ -1,1 +1,1 @@
-"""The commands of the CLI, by what they are about."""
+"""The commands of the CLI, one module per subject."""

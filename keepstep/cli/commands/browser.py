@@ -12,8 +12,8 @@ from typing import Annotated
 import typer
 from platformdirs import user_cache_path
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, StateDir, connect
+from keepstep.cli.output import show
 
 DESKTOP = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")  # without any of them, Python would start a text browser
 

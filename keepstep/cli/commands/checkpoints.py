@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, StateDir, connect
+from keepstep.cli.output import show
 from keepstep.client.client import CheckpointStep, Client
 from keepstep.client.errors import BadInput
-from keepstep.client.file_paths import JOB
-from keepstep.units import format_bytes
+from keepstep.common.formatting.units import format_bytes
+from keepstep.common.validation.file_paths import JOB
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Checkpoint
+    from keepstep.schemas import Checkpoint
 
 VERBS = ("verify", "pin", "unpin", "download")
 
@@ -132,8 +132,8 @@ def _download(client: Client, job: str, step: CheckpointStep, output: Path | Non
 def _export(
     words: list[str], output: str | None, options: tuple[str, str, int | None, int | None], as_json: bool, state_dir: Path | None
 ) -> None:
-    from keepstep.client.exporting import Choice, export_file, export_job
-    from keepstep.snapshot.format import MANIFEST
+    from keepstep.client.checkpoint_export import Choice, export_file, export_job
+    from keepstep.snapshot.formats.checkpoint_format import MANIFEST
 
     if len(words) > 2 or not output or output == "-":
         raise BadInput("write `keepstep checkpoints export JOB [STEP] -o PATH`, where PATH is a file or a folder")

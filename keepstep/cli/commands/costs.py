@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Annotated, Any, TextIO
 
 import typer
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
-from keepstep.client.buckets import BUCKETS, FAILURES, OVERHEAD, TIMED, ShareBasis
+from keepstep.cli.output import show
 from keepstep.client.errors import BadInput
-from keepstep.units import format_amount, format_duration, format_percent
+from keepstep.common.formatting.ledger_buckets import BUCKETS, FAILURES, OVERHEAD, TIMED, ShareBasis
+from keepstep.common.formatting.units import format_amount, format_duration, format_percent
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Idle, Ledger, Totals, UsageGroup, UsageReport
+    from keepstep.schemas import Idle, Ledger, Totals, UsageGroup, UsageReport
 
 ROWS = 50
 CSV_FIELDS = ("key", "name", "cost", "cost_of_failures", "currency", "gpu_hours", "cpu_hours", "steps", "goodput", "held_seconds")

@@ -8,10 +8,10 @@ from typing import Annotated
 
 import typer
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
-from keepstep.cli.terminal import own
-from keepstep.units import format_bytes
+from keepstep.cli.output import show
+from keepstep.cli.output.terminal import own
+from keepstep.common.formatting.units import format_bytes
 
 
 def files(

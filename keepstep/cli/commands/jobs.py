@@ -13,24 +13,25 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import typer
 
-from keepstep.cli.commands import reports, show, watch
+from keepstep.cli.commands import reports, watch
 from keepstep.cli.commands.checkpoints import parse_step
-from keepstep.cli.commands.follow import follow
-from keepstep.cli.commands.job_facts import format_settings, job_facts
+from keepstep.cli.commands.job_details import format_settings, job_facts
 from keepstep.cli.commands.options import AsJson, FileArgument, FileOption, JobRef, Reason, StateDir, amount, choose_file, connect
-from keepstep.client import commands
+from keepstep.cli.output import show
+from keepstep.cli.output.follow import follow
 from keepstep.client.client import FINAL, Client
-from keepstep.client.drills import FAULTS
 from keepstep.client.errors import BadInput
-from keepstep.client.exposed_secrets import exposed
-from keepstep.client.speed import speed
+from keepstep.command import command_line
+from keepstep.command.translation import find_tool
+from keepstep.common.formatting.speed import speed
+from keepstep.common.validation.secret_detection import exposed
 from keepstep.frameworks.registry import base_of
-from keepstep.launcher.translation import find_tool
+from keepstep.schemas.drills import FAULTS
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Job, JobState, Plan
-    from keepstep.client.job_file import JobFile
-    from keepstep.client.upload_survey import Survey
+    from keepstep.client.submission.file_selection import Survey
+    from keepstep.client.submission.job_file import JobFile
+    from keepstep.schemas import Job, JobState, Plan
 
 Detach = Annotated[bool, typer.Option("-d", "--detach", help="Print the id and return.")]
 WaitFor = Annotated[bool, typer.Option("--wait", help="Wait until the job ends, without printing logs.")]
@@ -71,10 +72,10 @@ def submit(
 
 
 def _read(file: Path, settings: list[str] | None) -> JobFile:
-    from keepstep.cli import changes
-    from keepstep.client import job_file
+    from keepstep.cli import spec_overrides
+    from keepstep.client.submission import job_file
 
-    return job_file.read(file, changes.read(settings or ()))
+    return job_file.read(file, spec_overrides.read(settings or ()))
 
 
 def with_others(read: JobFile, array: str | None, after: list[str] | None) -> JobFile:
@@ -123,14 +124,14 @@ def retry(
     """
     changes: dict[str, Any] = {}
     if settings:
-        from keepstep.cli import changes as given
+        from keepstep.cli import spec_overrides as given
 
         changes = given.read(settings)
     if working_dir is not None and "working_dir" in changes:
         raise BadInput("working_dir: is given with both --working-dir and --set; use one of them")
     folder, found = working_dir or changes.pop("working_dir", None), None
     if folder is not None:
-        from keepstep.client import job_file
+        from keepstep.client.submission import job_file
 
         found = job_file.look(folder)
     client = connect(state_dir)
@@ -168,8 +169,8 @@ def _show_choices(answer: Job | Plan, as_json: bool, guessed: dict[str, str] | N
 def _advise(read: JobFile) -> None:
     """Point out settings that are valid but usually mistakes."""
     spec, given = read.spec, read.spec["command"]
-    command = commands.words(given) if isinstance(given, str) else given
-    if tuple(command[:-1]) == commands.SHELL and not spec.get("sweep"):  # its variables need no shell
+    command = command_line.words(given) if isinstance(given, str) else given
+    if tuple(command[:-1]) == command_line.SHELL and not spec.get("sweep"):  # its variables need no shell
         show.remark("command: has shell syntax, so bash runs it, and each restart repeats the script's imports. A plain command is faster")
     if names := exposed(spec.get("env", {})):
         show.remark(f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and masked in logs")
@@ -359,7 +360,7 @@ def set_job(
 
     This works for a sweep too. If the old cost limit has suspended it, it resumes.
     """
-    from keepstep.cli.changes import read
+    from keepstep.cli.spec_overrides import read
 
     fields = read(settings or ())
     if max_cost is None and not preemptible and not fields:

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
+from keepstep.cli.output import show
 from keepstep.client.errors import ClientError
 
 if TYPE_CHECKING:

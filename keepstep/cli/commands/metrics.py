@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
+from keepstep.cli.output import show
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Metric
+    from keepstep.schemas import Metric
 
 BARS = "▁▂▃▄▅▆▇█"
 TREND_POINTS = 32

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, StateDir, connect
+from keepstep.cli.output import show
 from keepstep.client.client import POLL_S, Client
 from keepstep.client.errors import BadInput, ServerDown
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Alarm, Check, Condition, Invitation, Node
+    from keepstep.schemas import Alarm, Check, Condition, Invitation, Node
 
 node = typer.Typer(help="See how the nodes are, and take them out or back.", no_args_is_help=True, rich_markup_mode=None)
 NodeRef = Annotated[str, typer.Argument(metavar="NODE", help="Node name or id.")]

@@ -10,10 +10,10 @@ from urllib.parse import urlsplit
 
 import typer
 
-from keepstep.cli.commands import show
+from keepstep.cli.output import show
 from keepstep.client.client import Client
+from keepstep.client.discovery import LOOPBACK
 from keepstep.client.errors import BadInput
-from keepstep.client.finding import LOOPBACK
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON, as the REST API returns it.")]
 StateDir = Annotated[

@@ -7,11 +7,11 @@ from typing import Annotated
 
 import typer
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
+from keepstep.cli.output import show
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
-from keepstep.units import format_bytes
+from keepstep.common.formatting.units import format_bytes
 
 
 def profile(

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, Reason, StateDir, amount, connect
+from keepstep.cli.output import show
 from keepstep.client.errors import BadInput
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Project
+    from keepstep.schemas import Project
 
 project = typer.Typer(help="Share the GPUs between projects.", no_args_is_help=True, rich_markup_mode=None)
 Name = Annotated[str, typer.Argument(help="The project's name.")]

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, JobRef, StateDir, connect
+from keepstep.cli.output import show
 from keepstep.client.client import FINAL, POLL_S, Client
 from keepstep.client.errors import BadInput, ServerDown
-from keepstep.units import format_amount
+from keepstep.common.formatting.units import format_amount
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Bar, Job, Report
+    from keepstep.schemas import Bar, Job, Report
 
 Html = Annotated[Path | None, typer.Option(metavar="FILE", help="Also write the report as one page with charts, which you can send on.")]
 QUIET_S = 10.0  # between lines of progress

@@ -38,11 +38,12 @@ def run(
 
     Ranks, cores and memory follow the GPUs. Ctrl-C and exit codes work as for `submit`.
     """
-    from keepstep.cli import changes
-    from keepstep.client import commands, default_folder, job_file
+    from keepstep.cli import spec_overrides
+    from keepstep.client.submission import default_folder, job_file
+    from keepstep.command import command_line
 
     try:
-        command = commands.words(command[0]) if len(command) == 1 else command
+        command = command_line.words(command[0]) if len(command) == 1 else command
     except ValueError as error:
         raise BadInput(f"command: {error}") from None
     if not command:
@@ -51,7 +52,7 @@ def run(
     spec["resources"] = {"nodes": nodes} | ({} if gpus is None else parse_gpus(gpus))
     if packages:
         spec["runtime"] = {"packages": packages, "inherit": True}
-    changed = changes.read(settings or ())
+    changed = spec_overrides.read(settings or ())
     if "working_dir" not in changed:
         default_folder.refuse_home_folder(Path(), "add `--set working_dir={}`")
     spec = job_file.changed(spec, changed)

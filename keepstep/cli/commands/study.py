@@ -10,11 +10,11 @@ from typing import Annotated, Any, NamedTuple, TypeVar
 
 import typer
 
-from keepstep.cli.commands import show
-from keepstep.cli.commands.job_facts import format_settings
+from keepstep.cli.commands.job_details import format_settings
 from keepstep.cli.commands.jobs import show_plan_warnings
 from keepstep.cli.commands.options import AsJson, FileArgument, FileOption, StateDir, choose_file, connect
 from keepstep.cli.commands.reports import Html, print_report, progress
+from keepstep.cli.output import show
 from keepstep.client.errors import ApiError, BadInput
 
 HELP = """Answer a question about a job with short trials.

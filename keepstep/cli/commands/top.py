@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.nodes import warn
 from keepstep.cli.commands.options import AsJson, StateDir, connect
+from keepstep.cli.output import show
 from keepstep.client.client import Client
 from keepstep.client.errors import ServerDown
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Alarm, Job, JobState, Node
+    from keepstep.schemas import Alarm, Job, JobState, Node
 
 REFRESH_S = 2.0
 ACTIVE: tuple[JobState, ...] = ("RECOVERING", "STARTING", "CANCELLING", "RUNNING", "PENDING")  # in the order of the screen

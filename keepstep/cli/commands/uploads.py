@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from keepstep.cli.commands import show
 from keepstep.cli.commands.options import AsJson, StateDir, connect
-from keepstep.cli.terminal import own
+from keepstep.cli.output import show
+from keepstep.cli.output.terminal import own
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
-from keepstep.units import format_bytes
+from keepstep.common.formatting.units import format_bytes
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Upload
+    from keepstep.schemas import Upload
 
 DOING = {"reading": "Reading", "sending": "Sending", "waiting": "Waiting for the server"}
 

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from keepstep.cli.commands import show
-from keepstep.cli.commands.follow import follow as follow_log
-from keepstep.cli.commands.follow import follow_events, in_time_order, local_time
 from keepstep.cli.commands.options import AsJson, JobRef, Rank, StateDir, connect
-from keepstep.cli.terminal import Log
+from keepstep.cli.output import show
+from keepstep.cli.output.follow import follow as follow_log
+from keepstep.cli.output.follow import follow_events, in_time_order, local_time
+from keepstep.cli.output.terminal import Log
+from keepstep.common.formatting.units import format_duration
 from keepstep.reasons import mark_source
-from keepstep.units import format_duration
 
 if TYPE_CHECKING:
-    from keepstep.client.answers import Incident
+    from keepstep.schemas import Incident
 
 LINE_TIME = re.compile(r"^\d\S+Z", re.MULTILINE)
 FEW_INCIDENTS = 10  # more get a summary

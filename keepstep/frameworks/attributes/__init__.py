@@ -1,1 +1,1 @@
-"""The plain attributes of callbacks, trainers and models. Start reading at ``tracking``."""
+"""Converts plain Python attributes to state, and notices their changes. Start at ``values``."""

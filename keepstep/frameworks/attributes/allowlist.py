@@ -18,9 +18,9 @@ from functools import cached_property, lru_cache
 from types import BuiltinFunctionType, CodeType, FunctionType, MemberDescriptorType, ModuleType, SimpleNamespace
 from typing import Any
 
-from keepstep.frameworks.arrays import is_a
+from keepstep.common.user_code import is_user_file, user_files
 from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, is_module, is_tool_type, module_internals, package_of
-from keepstep.rank.user_code import is_user_file, user_files
+from keepstep.state.arrays import is_a
 
 AVERAGING = "torch.optim.swa_utils"
 AVERAGING_RULES = {AVERAGING: "get_ema_avg_fn get_ema_multi_avg_fn get_swa_avg_fn get_swa_multi_avg_fn"}

@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from keepstep.accelerators.torch_build import accelerator_type
-from keepstep.snapshot.tree import SCALARS, is_array
+from keepstep.state.tree import SCALARS, is_array
 
 CONTAINERS = (list, tuple, dict, set, frozenset, deque)
 TRAINERS = frozenset({"lightning", "pytorch_lightning", "lightning_fabric", "transformers", "accelerate"})

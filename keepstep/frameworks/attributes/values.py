@@ -31,10 +31,10 @@ from keepstep.frameworks.attributes.allowlist import (
     may_set,
 )
 from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, fields_of, is_helper, is_module, set_field
-from keepstep.frameworks.model_files import SOURCES, SUFFIXES, Move
-from keepstep.frameworks.plain import load_into, state_of
-from keepstep.snapshot.elastic import copied
-from keepstep.snapshot.tree import SCALARS, StateError, is_array, is_torch, spec_of
+from keepstep.state.elastic import copied
+from keepstep.state.model_files import SOURCES, SUFFIXES, Move
+from keepstep.state.parts import load_into, state_of
+from keepstep.state.tree import SCALARS, StateError, is_array, is_torch, spec_of
 
 Node = dict[str, Any]
 MAX_DEPTH = 16  # of values inside each other; each takes up to three of a snapshot's levels

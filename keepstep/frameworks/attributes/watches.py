@@ -16,15 +16,15 @@ from typing import Any
 import numpy as np
 import xxhash
 
-from keepstep.frameworks.arrays import is_a
 from keepstep.frameworks.attributes.allowlist import Allowlist, may_set
 from keepstep.frameworks.attributes.kinds import CONTAINERS, FUNCTIONS, fields_of, has_state_dict, is_helper, is_module, is_tool
 from keepstep.frameworks.attributes.values import MAX_DEPTH, Known, Loader, Node, Saver, Unsaved, fill
-from keepstep.frameworks.in_place import write
-from keepstep.frameworks.plain import is_generator, load_into, state_of
 from keepstep.frameworks.tensorflow.keras_variables import assign, values_of, variables_of
-from keepstep.snapshot.elastic import copied, same
-from keepstep.snapshot.tree import SCALARS, is_array, is_torch
+from keepstep.state.arrays import is_a
+from keepstep.state.elastic import copied, same
+from keepstep.state.in_place import write
+from keepstep.state.parts import is_generator, load_into, state_of
+from keepstep.state.tree import SCALARS, is_array, is_torch
 
 SAMPLED_VALUES, SAMPLED_IN_TENSOR = 4096, 256
 WHOLE_BYTES = 1 << 20  # NumPy does not count writes as torch does, so we read more of its arrays

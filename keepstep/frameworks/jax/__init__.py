@@ -1,1 +1,1 @@
-"""JAX, Flax and Optax. Start reading at ``adapter``."""
+"""JAX, Flax and Optax. Start at ``adapter``."""

@@ -18,22 +18,23 @@ from typing import Any
 
 import jax
 
-from keepstep.frameworks.arrays import NNX_CLASSES, is_a, is_array
 from keepstep.frameworks.base import AllReduce
-from keepstep.frameworks.exposed import STEP_MARK, Event
-from keepstep.frameworks.jax import group as jax_group
-from keepstep.frameworks.jax import measuring
+from keepstep.frameworks.exposed_communication import STEP_MARK, Event
+from keepstep.frameworks.jax import distributed as jax_group
+from keepstep.frameworks.jax import measurements
 from keepstep.frameworks.jax.arrays import array_of, fingerprint, from_node, is_on_all_ranks, node_of, to_node
-from keepstep.frameworks.jax.settings import JaxSettings
-from keepstep.frameworks.plain import Plain, is_generator
+from keepstep.frameworks.jax.hyperparameters import JaxSettings
+from keepstep.frameworks.plain import Plain
 from keepstep.frameworks.profilers import stopping_before
 from keepstep.patches.jax import ARRAYS, JOIN, PROFILER
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.reasons import EventReason
-from keepstep.snapshot.own_state import OwnState
-from keepstep.snapshot.saved_arrays import loaded
-from keepstep.snapshot.sequences import DEQUE, LONG_LIST, pack_sequences, unpack_sequences
-from keepstep.snapshot.tree import MAPPINGS, StateError, are_scalars, flatten
+from keepstep.state.arrays import NNX_CLASSES, is_a, is_array
+from keepstep.state.parts import is_generator
+from keepstep.state.rank_local import OwnState
+from keepstep.state.saved_arrays import loaded
+from keepstep.state.sequences import DEQUE, LONG_LIST, pack_sequences, unpack_sequences
+from keepstep.state.tree import MAPPINGS, StateError, are_scalars, flatten
 from keepstep.verification.selection import MAJOR_ARRAYS, choose_arrays, select_from_state
 from keepstep.verification.sketch import Kind, Leaves, Selection
 
@@ -193,23 +194,23 @@ class Jax(Plain):
 
     def open_all_reduce(self) -> AllReduce:
         jax_group.connect_devices()
-        return measuring.prepare_all_reduce
+        return measurements.prepare_all_reduce
 
     def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
-        return measuring.gradient_bytes({name: part for name, part in parts.items() if _is_pytree(part)})
+        return measurements.gradient_bytes({name: part for name, part in parts.items() if _is_pytree(part)})
 
     def communicates(self) -> bool:
         spans = [len(array.sharding.device_set) for part, _ in self._finished for array in _arrays(part)]
         return bool(jax.process_count() > 1 or max(spans, default=jax.device_count()) > 1)
 
     def trace_operations(self, folder: Path, stop: Callable[[], None]) -> AbstractContextManager[object]:
-        return self.trace(folder, stop, profiler_options=measuring.without_python())
+        return self.trace(folder, stop, profiler_options=measurements.without_python())
 
     def step_mark(self) -> Any:
         return jax.profiler.TraceAnnotation(STEP_MARK)
 
     def events(self, file: Path) -> Iterator[Event]:
-        return measuring.events(file)
+        return measurements.events(file)
 
 
 def _trains_alone(parts: dict[str, Any]) -> bool:

@@ -1,6 +1,6 @@
 """Converts a JAX array to a node of a state tree and back, without a collective operation.
 
-A node is ``{ARRAY: description, "data": data}``. The data is a NumPy array, or a node of snapshot.shards with this rank's pieces. The
+A node is ``{ARRAY: description, "data": data}``. The data is a NumPy array, or a node of state.shards with this rank's pieces. The
 description has all else that decides which program JAX compiles: a restored array must lead to the same one, or results could differ.
 """
 
@@ -16,9 +16,9 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec, SingleDeviceSharding
 
-from keepstep.snapshot.saved_arrays import Reads
-from keepstep.snapshot.shards import ARRAY, SHARDED, Box, is_sharded, read_box, sharded
-from keepstep.snapshot.tree import StateError
+from keepstep.state.saved_arrays import Reads
+from keepstep.state.shards import ARRAY, SHARDED, Box, is_sharded, read_box, sharded
+from keepstep.state.tree import StateError
 
 SAMPLED = 1024
 _HAS_AXIS_TYPES = hasattr(jax.sharding, "AxisType")

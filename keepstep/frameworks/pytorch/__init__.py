@@ -1,1 +1,1 @@
-"""PyTorch. Start reading at ``adapter``."""
+"""PyTorch, with DDP, FSDP and DeepSpeed. Start at ``adapter``."""

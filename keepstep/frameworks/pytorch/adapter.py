@@ -21,38 +21,31 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
-from keepstep.frameworks.arrays import is_a
+from keepstep.common.network.agreement import Store
+from keepstep.dataloading.sources import begin_restored_epoch
 from keepstep.frameworks.base import Adapter, AllReduce, Gate
-from keepstep.frameworks.in_place import is_tree
-from keepstep.frameworks.plain import (
-    capture_part,
-    derive_generators,
-    derive_random,
-    load_into,
-    random_state,
-    refuse,
-    seed_from,
-    set_random_state,
-)
-from keepstep.frameworks.pytorch import gloo_threads, measuring, sizes
-from keepstep.frameworks.pytorch.accumulation import Windows, ranks_may_drift, reopen
-from keepstep.frameworks.pytorch.buckets import BucketOrder, bucket_orders
-from keepstep.frameworks.pytorch.changing import Form, Trainable, form_of_module, form_of_optimizer
+from keepstep.frameworks.plain import refuse
 from keepstep.frameworks.pytorch.device import CPU, choose_device, device_random_state, set_device_random_state
-from keepstep.frameworks.pytorch.device_queue import TorchQueue
-from keepstep.frameworks.pytorch.engine import Engine, engine_of, is_replicated, is_saved_by
-from keepstep.frameworks.pytorch.flat import FlatModule, is_flattened
-from keepstep.frameworks.pytorch.group import watch_collectives
-from keepstep.frameworks.pytorch.joining import create_group
-from keepstep.frameworks.pytorch.lora import lora_notes
-from keepstep.frameworks.pytorch.modules import load_module, module_state, weight_names
-from keepstep.frameworks.pytorch.optimizers import load_optimizer
-from keepstep.frameworks.pytorch.owned import Ownership
-from keepstep.frameworks.pytorch.placing import Places, noted, placed
-from keepstep.frameworks.pytorch.profiling import profiled
-from keepstep.frameworks.pytorch.samples import choose_from_engine, choose_from_module, choose_from_optimizer
-from keepstep.frameworks.pytorch.settings import TorchSettings
-from keepstep.frameworks.pytorch.sharded import (
+from keepstep.frameworks.pytorch.distributed import gloo_threads
+from keepstep.frameworks.pytorch.distributed.default_group import create_group
+from keepstep.frameworks.pytorch.distributed.process_groups import watch_collectives
+from keepstep.frameworks.pytorch.distributed.timeouts import lift_timeouts
+from keepstep.frameworks.pytorch.monitoring import measurements, sizes
+from keepstep.frameworks.pytorch.monitoring.device_queue import TorchQueue
+from keepstep.frameworks.pytorch.monitoring.profiler import profiled
+from keepstep.frameworks.pytorch.monitoring.timing import Timing
+from keepstep.frameworks.pytorch.state.accumulation import Windows, ranks_may_drift, reopen
+from keepstep.frameworks.pytorch.state.ddp_buckets import BucketOrder, bucket_orders
+from keepstep.frameworks.pytorch.state.deepspeed import Engine, engine_of, is_replicated, is_saved_by
+from keepstep.frameworks.pytorch.state.flat_params import FlatModule, is_flattened
+from keepstep.frameworks.pytorch.state.hyperparameters import TorchSettings
+from keepstep.frameworks.pytorch.state.lora import lora_notes
+from keepstep.frameworks.pytorch.state.modules import load_module, module_state, weight_names
+from keepstep.frameworks.pytorch.state.optimizer_tensors import Ownership
+from keepstep.frameworks.pytorch.state.optimizers import load_optimizer
+from keepstep.frameworks.pytorch.state.placement import Places, noted, placed
+from keepstep.frameworks.pytorch.state.samples import choose_from_engine, choose_from_module, choose_from_optimizer
+from keepstep.frameworks.pytorch.state.sharded import (
     is_zero,
     module_nodes,
     node_of,
@@ -61,22 +54,21 @@ from keepstep.frameworks.pytorch.sharded import (
     refuse_unsharded,
     zero_state,
 )
-from keepstep.frameworks.pytorch.timeouts import lift_timeouts
-from keepstep.frameworks.pytorch.timing import Timing
-from keepstep.frameworks.pytorch.unsharded import reshard, reshard_at_each_step
-from keepstep.frameworks.pytorch.updates import announce_updates
-from keepstep.frameworks.pytorch.wrapping import ddp_modules, is_engine, scaler_of, uncompiled, unwrap
+from keepstep.frameworks.pytorch.state.structure_changes import Form, Trainable, form_of_module, form_of_optimizer
+from keepstep.frameworks.pytorch.state.unsharded import reshard, reshard_at_each_step
+from keepstep.frameworks.pytorch.state.update_hooks import announce_updates
+from keepstep.frameworks.pytorch.wrappers import ddp_modules, is_engine, scaler_of, uncompiled, unwrap
 from keepstep.patches.pytorch import BACKGROUND_COPIES, DEFAULT_STORE, FLIGHT_RECORDER, MODULES, TENSORS, TIMEOUTS
-from keepstep.position.sources import begin_restored_epoch
-from keepstep.protocol.rank_config import RankConfig
-from keepstep.rank.agreement import Store
-from keepstep.snapshot.own_state import OwnState
-from keepstep.snapshot.saved_arrays import loaded
-from keepstep.snapshot.sequences import pack_sequences, unpack_sequences
-from keepstep.snapshot.shards import ENGINE
-from keepstep.snapshot.steady import Owned
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition
+from keepstep.protocol.rank_config import RankConfig, RankPosition
+from keepstep.snapshot.async_copy.mutation_guard import Owned
+from keepstep.state.arrays import is_a
+from keepstep.state.in_place import is_tree
+from keepstep.state.parts import capture_part, derive_generators, derive_random, load_into, random_state, seed_from, set_random_state
+from keepstep.state.rank_local import OwnState
+from keepstep.state.saved_arrays import loaded
+from keepstep.state.sequences import pack_sequences, unpack_sequences
+from keepstep.state.shards import ENGINE
+from keepstep.state.tree import StateError
 from keepstep.verification.sketch import Selection
 
 LOCAL_SGD = "torch.distributed.optim.PostLocalSGDOptimizer"  # its replicas differ on purpose
@@ -330,7 +322,7 @@ class Torch(Adapter):
         return profiled(folder, stop)
 
     def open_all_reduce(self) -> AllReduce:
-        return partial(measuring.prepare_all_reduce, self.device)
+        return partial(measurements.prepare_all_reduce, self.device)
 
     def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
         return sizes.gradient_bytes(parts)
@@ -368,7 +360,7 @@ def _copies_buffers(part: Any) -> bool:
 
 
 def load(part: Any, state: Any, places: Places | None = None, device: torch.device = CPU, replaced: Collection[str] = ()) -> Any:
-    """Restore ``part`` like plain.load_into, with its tensors at their ``places``. ``replaced``: see ``Originals``."""
+    """Restore ``part`` like ``load_into``, with its tensors at their ``places``. ``replaced``: see ``Originals``."""
     if isinstance(part, torch.optim.Optimizer):
         others = placed({key: value for key, value in state.items() if key != "state"}, places or {}, device)
         state = state | others

@@ -6,8 +6,8 @@ from typing import Any
 
 import torch
 
-from keepstep.accelerators.presence import given_gpus, require_gpus
 from keepstep.accelerators.torch_build import accelerator_type
+from keepstep.frameworks.gpu_presence import given_gpus, require_gpus
 from keepstep.patches.pytorch import MISSING_GPUS
 
 

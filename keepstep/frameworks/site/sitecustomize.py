@@ -22,7 +22,7 @@ PATH_LINE = f'import os, sys; "{FOLDER_VARIABLE}" in os.environ and sys.path.ins
 
 
 class Hook:
-    """``target``: a module in ``keepstep.frameworks`` to import. After a colon may follow its function that takes the library's module.
+    """``target``: a module to import. After a colon may follow its function that takes the library's module.
     ``purpose``: a phrase that can follow "KeepStep cannot". ``trains``: for a hook that adds a callback, "Class.method" in the module."""
 
     def __init__(self, target: str, purpose: str = "add its callback", trains: str = "") -> None:
@@ -32,33 +32,35 @@ class Hook:
 _SAME_RUN = "continue the tracker's run after a restart"
 _OWN_PROCESS = "make the launch tool start only this rank's process"
 HOOKS = {
-    "jax": Hook("jax.group", "tell JAX where the other ranks are"),
-    "torch": Hook("pytorch.group", "count steps or keep other users out of process groups"),
-    "transformers.trainer": Hook("trainers.transformers_entry:install", trains="Trainer.train"),
-    "lightning.pytorch.trainer.trainer": Hook("trainers.lightning_entry:hook_lightning", trains="Trainer.fit"),
-    "pytorch_lightning.trainer.trainer": Hook("trainers.lightning_entry:hook_lightning", trains="Trainer.fit"),
-    "torch.distributed.rendezvous": Hook("launch_tools:hook_rendezvous", "keep the script's own process groups apart from the job's"),
-    "torch.distributed.launcher.api": Hook("launch_tools:hook_torchrun", _OWN_PROCESS),
-    "accelerate.commands.launch": Hook("launch_tools:hook_accelerate", _OWN_PROCESS),
-    "deepspeed.launcher.runner": Hook("launch_tools:hook_deepspeed", _OWN_PROCESS),
-    "keras": Hook("tensorflow.keras_fit:hook", trains="Model.fit"),
-    "tf_keras": Hook("tensorflow.keras_fit:hook", trains="Model.fit"),
-    "wandb": Hook("trackers.wandb:hook", _SAME_RUN),
-    "mlflow.tracking.client": Hook("trackers.mlflow:hook", _SAME_RUN),
-    "torch.utils.tensorboard.writer": Hook("trackers.tensorboard:hook_writer", _SAME_RUN),
-    "tensorboardX.writer": Hook("trackers.tensorboard:hook_writer", _SAME_RUN),
-    "transformers.integrations.integration_utils": Hook("trackers.tensorboard:hook_transformers", _SAME_RUN),
-    "lightning.pytorch.loggers.csv_logs": Hook("trackers.lightning_csv:hook", _SAME_RUN),
-    "pytorch_lightning.loggers.csv_logs": Hook("trackers.lightning_csv:hook", _SAME_RUN),
-    "lightning.pytorch.loggers.tensorboard": Hook("trackers.tensorboard:hook_lightning", _SAME_RUN),
-    "pytorch_lightning.loggers.tensorboard": Hook("trackers.tensorboard:hook_lightning", _SAME_RUN),
-    "lightning.fabric.loggers.tensorboard": Hook("trackers.tensorboard:hook_lightning", _SAME_RUN),
-    "lightning_fabric.loggers.tensorboard": Hook("trackers.tensorboard:hook_lightning", _SAME_RUN),
+    "jax": Hook("keepstep.frameworks.jax.distributed", "tell JAX where the other ranks are"),
+    "torch": Hook("keepstep.frameworks.pytorch.distributed.process_groups", "count steps or keep other users out of process groups"),
+    "transformers.trainer": Hook("keepstep.integrations.transformers.entry:install", trains="Trainer.train"),
+    "lightning.pytorch.trainer.trainer": Hook("keepstep.integrations.lightning.entry:hook_lightning", trains="Trainer.fit"),
+    "pytorch_lightning.trainer.trainer": Hook("keepstep.integrations.lightning.entry:hook_lightning", trains="Trainer.fit"),
+    "torch.distributed.rendezvous": Hook(
+        "keepstep.integrations.launch_tools:hook_rendezvous", "keep the script's own process groups apart from the job's"
+    ),
+    "torch.distributed.launcher.api": Hook("keepstep.integrations.launch_tools:hook_torchrun", _OWN_PROCESS),
+    "accelerate.commands.launch": Hook("keepstep.integrations.launch_tools:hook_accelerate", _OWN_PROCESS),
+    "deepspeed.launcher.runner": Hook("keepstep.integrations.launch_tools:hook_deepspeed", _OWN_PROCESS),
+    "keras": Hook("keepstep.integrations.keras.entry:hook", trains="Model.fit"),
+    "tf_keras": Hook("keepstep.integrations.keras.entry:hook", trains="Model.fit"),
+    "wandb": Hook("keepstep.integrations.trackers.wandb:hook", _SAME_RUN),
+    "mlflow.tracking.client": Hook("keepstep.integrations.trackers.mlflow:hook", _SAME_RUN),
+    "torch.utils.tensorboard.writer": Hook("keepstep.integrations.trackers.tensorboard:hook_writer", _SAME_RUN),
+    "tensorboardX.writer": Hook("keepstep.integrations.trackers.tensorboard:hook_writer", _SAME_RUN),
+    "transformers.integrations.integration_utils": Hook("keepstep.integrations.trackers.tensorboard:hook_transformers", _SAME_RUN),
+    "lightning.pytorch.loggers.csv_logs": Hook("keepstep.integrations.trackers.lightning_csv:hook", _SAME_RUN),
+    "pytorch_lightning.loggers.csv_logs": Hook("keepstep.integrations.trackers.lightning_csv:hook", _SAME_RUN),
+    "lightning.pytorch.loggers.tensorboard": Hook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
+    "pytorch_lightning.loggers.tensorboard": Hook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
+    "lightning.fabric.loggers.tensorboard": Hook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
+    "lightning_fabric.loggers.tensorboard": Hook("keepstep.integrations.trackers.tensorboard:hook_lightning", _SAME_RUN),
 }
 _OLDEST_PYTHON = (3, 10)
 _STEP_DOWN = """import sys
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
-from keepstep.rank.protection import step_down
+from keepstep.rank.step_down import step_down
 step_down(ProtectionReport(ProtectionLevel.NONE, *sys.argv[1:]))"""
 
 
@@ -86,7 +88,7 @@ def _run_hook(hook: Hook, library: "Any") -> None:
         _check_interpreter()
         remedy = "Use a version of the library that KeepStep supports"
         module, _, function = hook.target.partition(":")
-        ours = import_module(f"keepstep.frameworks.{module}")
+        ours = import_module(module)
         if function:
             getattr(ours, function)(library)
     except Exception as error:
@@ -155,8 +157,8 @@ class _KeepStepFinder:
 def _report_crash() -> None:
     """Tell the agent if KeepStep's own code has ended this interpreter. The launcher sees only the exit code of a shell script."""
     error = getattr(sys, "last_value", None)
-    if error is not None and "keepstep.protocol" in sys.modules and import_module("keepstep.rank.crashes").is_crash(error):
-        import_module("keepstep.rank.errors").report_crash(error)
+    if error is not None and "keepstep.protocol" in sys.modules and import_module("keepstep.rank.reporting.crashes").is_crash(error):
+        import_module("keepstep.rank.reporting.errors").report_crash(error)
 
 
 if __name__ == "sitecustomize":

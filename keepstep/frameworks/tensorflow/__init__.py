@@ -1,1 +1,1 @@
-"""TensorFlow and Keras. Start reading at ``adapter``."""
+"""TensorFlow, its strategies, and the variables of Keras. Start at ``adapter``."""

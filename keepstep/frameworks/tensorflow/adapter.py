@@ -19,21 +19,22 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.ops import resource_variable_ops as resources
 
-from keepstep.accelerators.presence import require_gpus
+from keepstep.common.network.store import open_store
 from keepstep.frameworks.base import Adapter, AllReduce
-from keepstep.frameworks.exposed import STEP_MARK, Event
-from keepstep.frameworks.plain import capture_part, derive_generators, derive_random, load_into, random_state, refuse, set_random_state
+from keepstep.frameworks.exposed_communication import STEP_MARK, Event
+from keepstep.frameworks.gpu_presence import require_gpus
+from keepstep.frameworks.plain import refuse
 from keepstep.frameworks.profilers import stopping_before
-from keepstep.frameworks.tensorflow import legacy_keras, measuring
-from keepstep.frameworks.tensorflow.keras_settings import KerasSettings
+from keepstep.frameworks.tensorflow import legacy_keras, measurements
+from keepstep.frameworks.tensorflow.hyperparameters import KerasSettings
 from keepstep.frameworks.tensorflow.keras_variables import replicas_of, spread, unwrapped
 from keepstep.frameworks.tensorflow.multi_worker import join_workers
 from keepstep.patches.tensorflow import MODULES, PROFILER, UNEVEN_BATCHES
 from keepstep.protocol.rank_config import RankConfig
-from keepstep.rank.store import open_store
-from keepstep.snapshot.own_state import OwnState
-from keepstep.snapshot.saved_arrays import loaded
-from keepstep.snapshot.tree import StateError
+from keepstep.state.parts import capture_part, derive_generators, derive_random, load_into, random_state, set_random_state
+from keepstep.state.rank_local import OwnState
+from keepstep.state.saved_arrays import loaded
+from keepstep.state.tree import StateError
 from keepstep.verification.selection import choose_arrays
 from keepstep.verification.sketch import Kind, Selection
 
@@ -181,10 +182,10 @@ class TensorFlow(Adapter):
     trace_operations = trace  # by default, TensorFlow does not trace Python's calls
 
     def open_all_reduce(self) -> AllReduce:
-        return partial(measuring.prepare_all_reduce, self.strategy)
+        return partial(measurements.prepare_all_reduce, self.strategy)
 
     def gradient_bytes(self, parts: dict[str, Any]) -> int | None:
-        return measuring.gradient_bytes(parts.values(), len(set(map(id, self._optimizers))))
+        return measurements.gradient_bytes(parts.values(), len(set(map(id, self._optimizers))))
 
     def communicates(self) -> bool:
         return getattr(self.strategy, "num_replicas_in_sync", 1) > 1
@@ -193,7 +194,7 @@ class TensorFlow(Adapter):
         return tf.profiler.experimental.Trace(STEP_MARK)
 
     def events(self, file: Path) -> Iterator[Event]:
-        return measuring.events(file)
+        return measurements.events(file)
 
     def _assign(self, name: str, part: Any, state: dict[str, Any]) -> None:
         """Restore the variables. Raises StateError if they differ from the saved ones, but restores the model's weights first."""

@@ -15,11 +15,11 @@ import tensorflow as tf
 from tensorflow.python.distribute.collective_all_reduce_strategy import CollectiveAllReduceExtended
 from tensorflow.python.eager import context
 
+from keepstep.common.network.listener_guard import listen_only_at
 from keepstep.frameworks.registry import KERAS_3_FIT
 from keepstep.patches.tensorflow import FIT_ON_WORKERS, WORKERS
-from keepstep.rank.listening import listen_only_at
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.state.tree import StateError
 
 CONNECT_S, RETRY_S = 1.0, 0.01
 

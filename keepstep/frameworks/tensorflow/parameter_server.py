@@ -14,14 +14,13 @@ from typing import Any
 
 import tensorflow as tf
 
-from keepstep.accelerators.presence import require_gpus
+from keepstep.common.network.listener_guard import listen_only_at
+from keepstep.frameworks.gpu_presence import require_gpus
 from keepstep.frameworks.registry import tf_config
 from keepstep.frameworks.tensorflow.adapter import TensorFlow
 from keepstep.frameworks.tensorflow.multi_worker import refuse_keras_3_fit, wait_for_peer
-from keepstep.protocol.rank_config import RankConfig
-from keepstep.rank.listening import listen_only_at
-from keepstep.snapshot.own_state import OwnState
-from keepstep.snapshot.writer import RankPosition
+from keepstep.protocol.rank_config import RankConfig, RankPosition
+from keepstep.state.rank_local import OwnState
 
 ALONE = ("chief", "worker", "ps")  # the roles that one process plays without a job
 

@@ -1,1 +1,4 @@
-"""The job database: SQLite for one server, PostgreSQL for several."""
+"""The database: SQLite for one server, PostgreSQL for several.
+
+Start with ``tables`` and ``store``.
+"""

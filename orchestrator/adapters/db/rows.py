@@ -16,9 +16,9 @@ from pydantic_core import PydanticSerializationError, from_json, to_json
 from sqlalchemy import Table
 
 from keepstep.protocol.sanitizing import escape_text
-from orchestrator.core.model import Attempt, Checkpoint, Event, Job
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.spec_values import STORED
+from orchestrator.core.model.entities import Attempt, Checkpoint, Event, Job
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.spec.value_types import STORED
 from orchestrator.errors import Unreadable
 from workers.contract.messages import Incident, RankReport
 

@@ -14,11 +14,11 @@ from sqlalchemy import Connection, Table, and_, bindparam, delete, insert, or_, 
 from sqlalchemy.dialects import postgresql, sqlite
 
 from keepstep.reasons import EventReason
-from orchestrator.adapters.db.notifications import notify
 from orchestrator.adapters.db.rows import clean, row
 from orchestrator.adapters.db.tables import CHECKPOINTS, EVENTS, JOBS, LABELS, REFERENCES, SECRETS
-from orchestrator.core.model import Event, Job
-from orchestrator.core.references import DataReference
+from orchestrator.adapters.db.wakeups import notify
+from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.submission.references import DataReference
 from orchestrator.errors import Conflict
 from workers.contract.messages import CheckpointCheck
 

@@ -15,25 +15,25 @@ from typing import Any
 from pydantic_core import to_json
 from sqlalchemy import Connection, Engine, and_, bindparam, delete, exists, func, or_, select, text, update
 
-from orchestrator.adapters.db import tickets
-from orchestrator.adapters.db.audit import SqlAudit, add_entries
-from orchestrator.adapters.db.capacity import SqlCapacity
-from orchestrator.adapters.db.cost_limits import SqlCostLimits
 from orchestrator.adapters.db.engine import reading, writing
-from orchestrator.adapters.db.leases import guard
-from orchestrator.adapters.db.ledger import SqlLedger, keep_labels, save_bookings
-from orchestrator.adapters.db.metrics import archive
-from orchestrator.adapters.db.nodes import SqlNodes
-from orchestrator.adapters.db.notices import SqlOutbox, add_notices
-from orchestrator.adapters.db.notifications import notify
-from orchestrator.adapters.db.open_jobs import OpenJobs
-from orchestrator.adapters.db.pages import named
-from orchestrator.adapters.db.people import SqlPeople
-from orchestrator.adapters.db.projects import SqlProjects
-from orchestrator.adapters.db.queries import FINAL_STATES, OPEN_STATES, JobQueries
-from orchestrator.adapters.db.references import SqlReferences, find_job_dependents, lock_jobs, lock_sources
+from orchestrator.adapters.db.repositories import tickets
+from orchestrator.adapters.db.repositories.accounts import SqlPeople
+from orchestrator.adapters.db.repositories.audit import SqlAudit, add_entries
+from orchestrator.adapters.db.repositories.capacity import SqlCapacity
+from orchestrator.adapters.db.repositories.cost_limits import SqlCostLimits
+from orchestrator.adapters.db.repositories.experiments import SqlSets, active_set_with, take_over_members
+from orchestrator.adapters.db.repositories.leases import guard
+from orchestrator.adapters.db.repositories.ledger import SqlLedger, keep_labels, save_bookings
+from orchestrator.adapters.db.repositories.metrics import archive
+from orchestrator.adapters.db.repositories.nodes import SqlNodes
+from orchestrator.adapters.db.repositories.notifications import SqlOutbox, add_notices
+from orchestrator.adapters.db.repositories.open_jobs import OpenJobs
+from orchestrator.adapters.db.repositories.projects import SqlProjects
+from orchestrator.adapters.db.repositories.queries import FINAL_STATES, OPEN_STATES, JobQueries
+from orchestrator.adapters.db.repositories.references import SqlReferences, find_job_dependents, lock_jobs, lock_sources
+from orchestrator.adapters.db.repositories.user_usage import SqlStoredBytes, enforce_user_limits
+from orchestrator.adapters.db.results import named
 from orchestrator.adapters.db.rows import clean, require_readable, row, value
-from orchestrator.adapters.db.sets import SqlSets, active_set_with, take_over_members
 from orchestrator.adapters.db.statements import (
     flag_abandoned,
     guarded,
@@ -46,13 +46,13 @@ from orchestrator.adapters.db.statements import (
     upsert,
 )
 from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, IDEMPOTENCY_KEYS, INCIDENTS, JOBS, META, SECRETS
-from orchestrator.adapters.db.user_usage import SqlStoredBytes, enforce_user_limits
+from orchestrator.adapters.db.wakeups import notify
 from orchestrator.adapters.db.write_probe import WriteProbe
+from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.core.actions import JobStep
-from orchestrator.core.model import Attempt, Checkpoint, Event, Job
-from orchestrator.core.notices import about_job, preemptions
-from orchestrator.core.references import DataReference, DependentJob, list_named_references
-from orchestrator.core.user_limits import UserLimits
+from orchestrator.core.model.entities import Attempt, Checkpoint, Event, Job
+from orchestrator.core.notifications.messages import about_job, preemptions
+from orchestrator.core.submission.references import DataReference, DependentJob, list_named_references
 from orchestrator.errors import KeyReused, Refused
 from orchestrator.principal import SERVER, Principal
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident

@@ -11,7 +11,7 @@ from typing import Any
 
 from sqlalchemy import BigInteger, Boolean, Column, Double, ForeignKey, Index, Integer, MetaData, Table, Text, UniqueConstraint, false, text
 
-from orchestrator.core.projects import DEFAULT_PROJECT
+from orchestrator.core.model.projects import DEFAULT_PROJECT
 from workers.contract.timesheet import TIMED_BUCKETS, Bucket
 
 METADATA = MetaData(

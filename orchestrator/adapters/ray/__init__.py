@@ -1,0 +1,4 @@
+"""Runs jobs on Ray. The server calls Ray only through its ``driver`` process.
+
+Start with ``connection``.
+"""

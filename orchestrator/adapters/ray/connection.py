@@ -15,8 +15,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
 
-from orchestrator.adapters.ray.driver_client import ClusterAddress, Driver
-from orchestrator.adapters.ray.driver_requests import (
+from orchestrator.adapters.ray.cluster.session_folder import empty_if_large
+from orchestrator.adapters.ray.driver.client import ClusterAddress, Driver
+from orchestrator.adapters.ray.driver.requests import (
     AutoscaleRequest,
     CallExecRequest,
     CreateGroupRequest,
@@ -37,8 +38,7 @@ from orchestrator.adapters.ray.driver_requests import (
     StartProfileRequest,
     WarmUpRequest,
 )
-from orchestrator.adapters.ray.session_folder import empty_if_large
-from orchestrator.core.model import GroupView, Node
+from orchestrator.core.model.entities import GroupView, Node
 from orchestrator.core.scheduling.demand import Demand
 from orchestrator.errors import ClusterGone, Unavailable
 from workers.contract.execs import ExecOrder

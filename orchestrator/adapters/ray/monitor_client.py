@@ -12,16 +12,11 @@ from random import Random
 
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.connection import RayCluster
-from orchestrator.adapters.ray.driver_requests import (
-    CheckNodeRequest,
-    CheckPairRequest,
-    ClearConditionsRequest,
-    ReadHealthRequest,
-)
+from orchestrator.adapters.ray.driver.requests import CheckNodeRequest, CheckPairRequest, ClearConditionsRequest, ReadHealthRequest
 from orchestrator.settings import Settings
 from workers.contract.health import CheckLevel, CheckResult, Condition, HealthReport
-from workers.health.files import InvalidFile, load_config, load_recording
-from workers.health.pairing import Pair, check_in_pairs
+from workers.health.checks.pairing import Pair, check_in_pairs
+from workers.health.config_files import InvalidFile, load_config, load_recording
 from workers.health.recording import Recording
 from workers.health.rules import HealthConfig
 from workers.health.tracking import warning

@@ -16,7 +16,7 @@ from typing import Any
 
 from orchestrator.adapters.ray.session import connect
 from orchestrator.adapters.storage.node_proofs import challenge_node
-from orchestrator.core.model import Node, NodeState
+from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.errors import Unavailable
 from workers.health.admission import Finding, Problem, check_clock, own_versions, run_check
 from workers.health.inspector import Inspector
@@ -115,7 +115,7 @@ class Survey:
 
 def _survey(address: str, variables: Mapping[str, str], storage: str) -> list[tuple[str, Finding]]:
     connect(address, variables)
-    from orchestrator.adapters.ray.nodes import RayNodes  # imports Ray, which needs the settings of ``connect``
+    from orchestrator.adapters.ray.driver.nodes import RayNodes  # imports Ray, which needs the settings of ``connect``
 
     nodes = [node for node in RayNodes(SteadyClock(), here=True).nodes() if node.state is NodeState.READY]
     return Survey([node for node in nodes if node.cpus > 0 or node.head], storage).run()

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TypeVar
 
 from orchestrator.adapters.ray import tls
-from orchestrator.adapters.ray.existing import check_reachable
+from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.errors import Unavailable
 from workers.system.background import Calls
 

@@ -7,7 +7,7 @@ import socket
 import ssl
 from pathlib import Path
 
-from orchestrator.adapters.ray.existing import split_address
+from orchestrator.adapters.ray.existing_cluster import split_address
 from orchestrator.errors import Unavailable
 from workers.system import ray_tls
 from workers.system.ray_token import TOKEN, is_token_required, read_token

@@ -1,1 +1,1 @@
-"""Files in storage, through fsspec: code bundles, rank logs and checkpoints."""
+"""The server's access to storage: code bundles, uploads, logs and checkpoints."""

@@ -7,9 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.storage.home import MARKS
-from orchestrator.core.isolation import IsolationSupport
-from workers.checkpoint.storage import local_path
+from orchestrator.adapters.storage.location_check import MARKS
+from orchestrator.core.access.isolation import IsolationSupport
+from workers.storage.folders import local_path
 from workers.system.private_files import STRANGERS, is_open, is_own_folder, make_storage_folder, permit, restricted_mode
 from workers.system.unix_users import CODE_FOLDERS, MOVE_CODE, MOVE_STORAGE
 

@@ -17,11 +17,11 @@ from pathlib import Path
 
 import fsspec
 
-from keepstep.client.limits import MAX_PACKED
+from keepstep.common.validation.limits import MAX_PACKED
 from orchestrator.adapters.storage import zip_check
 from orchestrator.adapters.storage.zip_check import BadBundle
-from workers.checkpoint.storage import open_folder
 from workers.preparation.bundle import open_bundle
+from workers.storage.folders import open_folder
 
 _log = logging.getLogger(__name__)
 YOUNG_S = 3600.0  # asking for an older bundle renews it
@@ -34,7 +34,7 @@ class BundleTooLarge(BadBundle):
 
 
 class Bundles:
-    """The bundles in one folder or fsspec URL: ``<root>/<sha256>.zip``. ``require_home``: see ``home.require_marker``."""
+    """The bundles in one folder or fsspec URL: ``<root>/<sha256>.zip``. ``require_home``: see ``location_check.require_marker``."""
 
     def __init__(self, root: str, require_home: Callable[[], None] = lambda: None) -> None:
         self._require_home = require_home

@@ -7,16 +7,16 @@ from collections.abc import Callable, Generator
 from contextlib import suppress
 from typing import TypeVar
 
-from keepstep.snapshot.tree import StateError
+from keepstep.state.tree import StateError
 from orchestrator.errors import Unavailable
 from orchestrator.ports import Archive
 from workers.checkpoint import archive as archives
 from workers.checkpoint import catalog
-from workers.checkpoint.owner import require_mounted
-from workers.checkpoint.storage import local_path, open_folder, unusable
 from workers.checkpoint.verification_files import remove_bases
 from workers.contract.agent_messages import Unfit
 from workers.contract.messages import CheckpointRecord
+from workers.storage.folders import local_path, open_folder, unusable
+from workers.storage.owner import require_mounted
 from workers.system.background import Calls
 from workers.system.file_rights import FileUser, file_rights_of
 
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 class StoredCheckpoints:
-    """Every method raises Unavailable if storage does not respond or is busy. ``require_home``: see ``home.require_marker``."""
+    """Every method raises Unavailable if storage does not respond or is busy. ``require_home``: see ``location_check.require_marker``."""
 
     def __init__(self, require_home: Callable[[], None] = lambda: None) -> None:
         self._require_home = require_home

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, cast
 
-from keepstep.client.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
-from keepstep.client.packing import EPOCH, MIB
+from keepstep.client.submission.bundle import EPOCH, MIB
+from keepstep.common.validation.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
 from orchestrator.adapters.storage import zip_check
 from orchestrator.adapters.storage.bundles import BundleTooLarge, hash_bundle
 from orchestrator.adapters.storage.zip_check import BadBundle

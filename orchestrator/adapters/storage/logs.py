@@ -19,11 +19,11 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import IO, TypeVar
 
-from workers.checkpoint.storage import File, LocalFolder, RemoteFolder, open_folder
 from workers.contract.names import PREPARATION_LOGS
+from workers.logs.object_store import SMALL_PART_BYTES
 from workers.logs.progress_bars import without_overwritten
-from workers.logs.remote import SMALL_PART_BYTES
-from workers.logs.times import SUFFIX, read_times
+from workers.logs.timestamps import SUFFIX, read_times
+from workers.storage.folders import File, LocalFolder, RemoteFolder, open_folder
 
 MOST_FILES = 200  # the newest; each start of an agent writes one
 LARGEST_FILE = 2 << 20  # a job can put anything there

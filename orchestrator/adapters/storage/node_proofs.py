@@ -8,12 +8,12 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from orchestrator.adapters.storage.home import MARKS
-from orchestrator.core.model import Node, NodeState
+from orchestrator.adapters.storage.location_check import MARKS
+from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.core.nodes.shared_storage import StorageProof
-from workers.checkpoint.storage import local_path
 from workers.contract.health import CheckStatus
 from workers.health.storage_proof import StorageUnusable, challenge, not_shared, require_writable
+from workers.storage.folders import local_path
 from workers.system.background import start_thread
 
 AT_ONCE = 16  # each takes one of the driver's threads

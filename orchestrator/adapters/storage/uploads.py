@@ -12,9 +12,9 @@ import time
 from collections.abc import Callable, Collection
 from dataclasses import asdict, dataclass, replace
 
-from keepstep.client.upload_manifest import MANIFEST, PARTS, SCHEME, UPLOAD_ID, Manifest, belongs_to, checksum
+from keepstep.client.transfer.upload_manifest import MANIFEST, PARTS, SCHEME, UPLOAD_ID, Manifest, belongs_to, checksum
 from orchestrator.errors import NotFound, Refused
-from workers.checkpoint.storage import LocalFolder, RemoteFolder, StorageFull, open_folder, read_small
+from workers.storage.folders import LocalFolder, RemoteFolder, StorageFull, open_folder, read_small
 
 SUMMARY = "summary.json"
 SENDERS = "senders"

@@ -18,8 +18,8 @@ from itertools import chain, pairwise
 from pathlib import Path
 from typing import BinaryIO
 
-from keepstep.client.file_paths import find_file_above
-from keepstep.client.limits import MAX_ENTRIES, MAX_NAME, MAX_UNPACKED
+from keepstep.common.validation.file_paths import find_file_above
+from keepstep.common.validation.limits import MAX_ENTRIES, MAX_NAME, MAX_UNPACKED
 from workers.preparation.bundle import open_bundle
 
 MAX_PART = 255  # of these between two slashes, as file systems have it

@@ -1,1 +1,1 @@
-"""Where the time and the money of jobs went. PURE."""
+"""PURE: where the time and the money of jobs went. Start with ``booking``."""

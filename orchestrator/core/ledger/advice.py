@@ -8,10 +8,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.protocol.report import ENOUGH_STEPS
-from orchestrator.core.bottleneck import Bottleneck
+from orchestrator.core.insights.bottleneck import Bottleneck
 from orchestrator.core.ledger.totals import Totals, Waste
-from orchestrator.core.model import Job
-from orchestrator.core.states import JobState
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import JobState
 from workers.contract.timesheet import Bucket
 
 

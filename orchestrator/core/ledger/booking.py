@@ -13,15 +13,15 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason
 from orchestrator.core.actions import JobStep
-from orchestrator.core.gpu_use import IDLE_AFTER_S, warn_of_idle_gpus
-from orchestrator.core.ledger.idle import Labels
-from orchestrator.core.ledger.periods import HOUR, TINY_S, Meter, Period, Share, Waits, added, fill, split_work, stretch, without
-from orchestrator.core.lost_attempts import ON_PURPOSE
-from orchestrator.core.model import Attempt, Event, GroupView, IdleGpus, Job, Node, Presence
-from orchestrator.core.report_validation import CLOCK_SKEW_S
-from orchestrator.core.states import AttemptState, JobState
-from orchestrator.core.unsaved_work import with_lost_work
-from orchestrator.core.without_group import waiting_since
+from orchestrator.core.insights.gpu_use import IDLE_AFTER_S, warn_of_idle_gpus
+from orchestrator.core.ledger.idle_gpus import Labels
+from orchestrator.core.lifecycle.inactive_jobs import waiting_since
+from orchestrator.core.lifecycle.lost_attempts import ON_PURPOSE
+from orchestrator.core.lifecycle.report_validation import CLOCK_SKEW_S
+from orchestrator.core.lifecycle.unsaved_work import with_lost_work
+from orchestrator.core.model.entities import Attempt, Event, GroupView, IdleGpus, Job, Node, Presence
+from orchestrator.core.model.periods import HOUR, TINY_S, Meter, Period, Share, Waits, added, fill, split_work, stretch, without
+from orchestrator.core.model.states import AttemptState, JobState
 from workers.contract.messages import NodeReport, Outcome
 from workers.contract.timesheet import TIMED_BUCKETS, Bucket, Timesheet
 

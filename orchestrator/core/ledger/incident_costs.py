@@ -10,12 +10,12 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from orchestrator.core.ledger.periods import HOUR, overlap, scaled
 from orchestrator.core.ledger.prices import Rate
 from orchestrator.core.ledger.totals import FAILURES, Entry, Totals, total
+from orchestrator.core.model.periods import HOUR, overlap, scaled
 from workers.contract.messages import FollowUp, Incident
 from workers.contract.timesheet import Bucket
-from workers.policy.causes import Cause
+from workers.policy.model.causes import Cause
 
 WARM_UP_S = HOUR  # a replacement belongs to no incident that comes later than this
 

@@ -13,8 +13,8 @@ from typing import Annotated, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
 
-from orchestrator.core.ledger.periods import HOUR, Share
-from orchestrator.core.node_labels import GPU_TYPE, RAY_GPU_TYPE, label
+from orchestrator.core.model.node_labels import GPU_TYPE, RAY_GPU_TYPE, label
+from orchestrator.core.model.periods import HOUR, Share
 
 
 def full_hour(given: object) -> datetime:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 
-from keepstep.client.buckets import ShareBasis
-from keepstep.units import format_percent
-from orchestrator.core.bottleneck import USE_ALL_GPUS
-from orchestrator.core.ledger.periods import HOUR, Buckets, Share, added, scaled, without
+from keepstep.common.formatting.ledger_buckets import ShareBasis
+from keepstep.common.formatting.units import format_percent
+from orchestrator.core.insights.bottleneck import USE_ALL_GPUS
 from orchestrator.core.ledger.prices import Rate
+from orchestrator.core.model.periods import HOUR, Buckets, Share, added, scaled, without
 from workers.contract.timesheet import Bucket
 
 FAILURES = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)

@@ -1,1 +1,1 @@
-"""Rules about nodes: which ones take jobs, when they are checked, and when they return. PURE."""
+"""PURE: which nodes take jobs, and when they are checked or cordoned. Start with ``plan``."""

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
-from orchestrator.core.model import Wish
+from orchestrator.core.model.entities import Wish
 from orchestrator.core.nodes.checks import MAX_RETURNS, count_returns, return_check_at
 from orchestrator.core.nodes.records import Alarms, NodeReason, NodeRecord, ServerCondition
 from workers.contract.health import CheckLevel, Condition, HealthAction

@@ -65,7 +65,7 @@ def _suspect_is_due(record: NodeRecord, now: float) -> bool:
 
 
 def return_check_at(record: NodeRecord, is_needed: bool = False) -> float:
-    """Return from when a node that KeepStep cordoned may be checked under load. ``is_needed``: see ``waiting.find_needed``."""
+    """Return from when a node that KeepStep cordoned may be checked under load. ``is_needed``: see ``availability.find_needed``."""
     assert record.automatic is not None
     returns = count_returns(record, record.automatic.at)
     suspected = any(c.type in (ServerCondition.SUSPECT, ServerCondition.FLAPPING) for c in record.found)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from orchestrator.core.model import Node, NodeState, Wish
+from orchestrator.core.model.entities import Node, NodeState, Wish
+from orchestrator.core.nodes.former_names import find_former, inherit
 from orchestrator.core.nodes.names import HEAD
 from orchestrator.core.nodes.records import CLOUD, DAY, Cordon, NodeChange, NodeReason, NodeRecord, ServerCondition
-from orchestrator.core.nodes.renaming import find_former, inherit
 from workers.contract.health import HealthAction, HealthReport, Severity
 from workers.contract.names import short_id
 

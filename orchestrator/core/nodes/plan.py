@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from orchestrator.core.model import Job, Node, NodeState, Wish
+from orchestrator.core.model.entities import Job, Node, NodeState, Wish
 from orchestrator.core.nodes import checks, suspects
 from orchestrator.core.nodes.advice import BREAKER_TRIPPED, NO_NODE_LEFT
+from orchestrator.core.nodes.availability import find_needed
 from orchestrator.core.nodes.observation import forgotten, learn, observe
 from orchestrator.core.nodes.records import (
     EVENT_OF,
@@ -29,7 +30,6 @@ from orchestrator.core.nodes.records import (
     Submitter,
 )
 from orchestrator.core.nodes.shared_storage import StorageProof, learn_proofs
-from orchestrator.core.nodes.waiting import find_needed
 from workers.contract.health import CheckResult, HealthReport
 from workers.contract.messages import Incident
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any
 
-from orchestrator.core.model import Node, NodeState, Wish
+from orchestrator.core.model.entities import Node, NodeState, Wish
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, Condition, ConditionStatus, HealthAction, Severity
 
 KEEPSTEP = "keepstep"  # the owner of automatic cordons, and the actor of automatic events

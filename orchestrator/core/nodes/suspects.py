@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from orchestrator.core.model import Job
-from orchestrator.core.node_history import MoveResult
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.node_history import MoveResult
 from orchestrator.core.nodes.records import DAY, NodeChange, NodeReason, NodeRecord, ServerCondition, Strike, Submitter
 from workers.contract.health import Condition, HealthAction
 from workers.contract.messages import FailureClass, Incident
-from workers.policy.verdict import KILLS
+from workers.policy.diagnosis.verdict import KILLS
 
 LAUNCH_CAUSES = frozenset({"cannot_start", "start_timeout"})
 LOSS_CAUSES = frozenset({"agent_lost", "node_lost"})
@@ -118,7 +118,7 @@ def barred_projects(record: NodeRecord, now: float) -> set[str]:
 def judge(change: NodeChange, excused: Collection[Strike], others: int, is_needed: bool) -> None:
     """Begin or end the conditions Suspect and Flapping. ``excused``: see ``faults_of_jobs``. ``others``: other nodes that take jobs.
 
-    ``is_needed``: see ``waiting.find_needed``."""
+    ``is_needed``: see ``availability.find_needed``."""
     record = change.record
     if not (record.strikes or record.losses or record.found):
         return

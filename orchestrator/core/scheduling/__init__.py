@@ -1,6 +1,5 @@
-"""Decides which jobs get which nodes, and which jobs make room for them. PURE.
+"""PURE: the gang scheduler. Start with ``scheduler``. ``victims`` chooses whom to preempt.
 
-    World -> ``queue`` -> requests and holders -> ``scheduler`` -> placements and claims -> ``explanations``
-
-``scheduler`` knows nothing about jobs, attempts or Ray, so traces and property tests run through the same code as a cluster.
+It knows nothing about attempts or Ray, so traces and property tests run through the same
+code as a cluster.
 """

@@ -6,8 +6,8 @@ import math
 from collections import Counter
 from collections.abc import Iterable
 
-from orchestrator.core.resources import Need
-from orchestrator.core.scheduling.contenders import Holder
+from orchestrator.core.model.resources import Need
+from orchestrator.core.model.workloads import Holder
 from orchestrator.core.scheduling.scheduler import Schedule
 
 Demand = tuple[tuple[Need, int], ...]  # how many times each need; empty: no job waits for nodes

@@ -7,15 +7,15 @@ from datetime import UTC, datetime
 from functools import cache, partial
 
 from keepstep.reasons import Reason
-from orchestrator.core.claims import Claim, Remedy
-from orchestrator.core.model import Job
-from orchestrator.core.resources import counted, need_per_node
-from orchestrator.core.scheduling.answers import Placement, Waiting
-from orchestrator.core.scheduling.contenders import Request
+from orchestrator.core.model.claims import Claim, Remedy
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.resources import counted, need_per_node
+from orchestrator.core.model.workloads import Request
 from orchestrator.core.scheduling.obstacles import wants, why_not
+from orchestrator.core.scheduling.outcomes import Placement, Waiting
 from orchestrator.core.scheduling.pool import Pool
 from orchestrator.core.scheduling.scheduler import Obstacle, Schedule
-from orchestrator.core.spec_sections import Resources
+from orchestrator.core.spec.sections import Resources
 
 PLANNED_JOB_ID = "job-planned"  # of a job that is not submitted yet
 NAMED = 3  # jobs in a message

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from keepstep.reasons import Reason
-from orchestrator.core.node_labels import GPU_TYPE, RAY_GPU_TYPE, Selector
-from orchestrator.core.resources import Need, counted, in_words
+from orchestrator.core.model.node_labels import GPU_TYPE, RAY_GPU_TYPE, Selector
+from orchestrator.core.model.resources import Need, counted, in_words
 from orchestrator.core.scheduling.pool import Pool
 
 LISTED = 8  # values or labels in a message

@@ -14,8 +14,8 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
-from orchestrator.core.node_labels import GPU_TYPE, Labels, Selector, label
-from orchestrator.core.resources import GPUS, ROUNDING, Need, Room, scarcest_first
+from orchestrator.core.model.node_labels import GPU_TYPE, Labels, Selector, label
+from orchestrator.core.model.resources import GPUS, ROUNDING, Need, Room, scarcest_first
 from workers.contract.messages import NodePlace
 
 Mask = NDArray[np.bool_]

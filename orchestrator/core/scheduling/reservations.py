@@ -13,7 +13,7 @@ from functools import cached_property, reduce
 
 import numpy as np
 
-from orchestrator.core.scheduling.contenders import Holder
+from orchestrator.core.model.workloads import Holder
 from orchestrator.core.scheduling.pool import Pool, Table
 from orchestrator.core.scheduling.victims import Bid
 

@@ -17,13 +17,13 @@ from enum import Enum, auto
 from functools import cache, partial
 from operator import attrgetter
 
-from orchestrator.core.claims import Claim, Eviction, Remedy
-from orchestrator.core.resources import Need, holds, without
+from orchestrator.core.model.claims import Claim, Eviction, Remedy
+from orchestrator.core.model.resources import Need, holds, without
+from orchestrator.core.model.workloads import Contender, Holder, Request, Rules
 from orchestrator.core.scheduling import victims
-from orchestrator.core.scheduling.contenders import Contender, Holder, Request, Rules
 from orchestrator.core.scheduling.pool import Pool
+from orchestrator.core.scheduling.quota_shares import Gpus, Shares
 from orchestrator.core.scheduling.reservations import Reservation, barred_from, kept_from
-from orchestrator.core.scheduling.shares import Gpus, Shares
 from orchestrator.core.scheduling.victims import Bid
 
 CONFIRM_S = 2.0  # before victims are asked: Ray may not list room yet that has just become free

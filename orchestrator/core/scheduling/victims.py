@@ -15,11 +15,11 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from orchestrator.core.claims import Eviction, Remedy
-from orchestrator.core.resources import ROUNDING, Need
-from orchestrator.core.scheduling.contenders import Holder, Request
+from orchestrator.core.model.claims import Eviction, Remedy
+from orchestrator.core.model.resources import ROUNDING, Need
+from orchestrator.core.model.workloads import Holder, Request
 from orchestrator.core.scheduling.pool import Pool
-from orchestrator.core.scheduling.shares import Account, Shares
+from orchestrator.core.scheduling.quota_shares import Account, Shares
 
 
 class Bid(NamedTuple):

@@ -12,8 +12,8 @@ import pytest
 from keepstep.accelerators import error_texts as texts
 from keepstep.accelerators.error_texts import Fault
 from tests.accelerators.gpu_jobs import build_driver, ends_of
-from workers.policy.gpu_faults import MEANINGS
-from workers.policy.verdict import judge, secondary
+from workers.policy.diagnosis.gpu_faults import MEANINGS
+from workers.policy.diagnosis.verdict import judge, secondary
 
 PACKAGES = Path(find_spec("torch").origin).parents[1]
 FAILING = """

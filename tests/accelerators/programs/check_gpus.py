@@ -5,8 +5,8 @@ import sys
 
 import simulated_device
 
-from workers.health import torch_checks
-from workers.health.known_results import CheckFailed, CheckOptions
+from workers.health.checks import torch_checks
+from workers.health.checks.known_results import CheckFailed, CheckOptions
 
 torch_checks.BATCH = torch_checks.GPU_MB = 1
 rank, port = int(os.environ["RANK"]), int(sys.argv[1])

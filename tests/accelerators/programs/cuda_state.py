@@ -3,8 +3,8 @@
 import torch
 
 import keepstep
-from keepstep.frameworks.attributes.tracking import Attributes
-from keepstep.position.draws import global_generators, has_drawn
+from keepstep.dataloading.random_draws import global_generators, has_drawn
+from keepstep.integrations.trainers.attribute_tracking import Attributes
 
 run = keepstep.start()
 weights = torch.nn.ParameterList(torch.zeros(1 << 18, device=run.device) for _ in range(8))

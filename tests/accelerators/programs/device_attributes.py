@@ -5,7 +5,7 @@ import sys
 import torch
 
 import keepstep
-from keepstep.frameworks.attributes.tracking import Attributes
+from keepstep.integrations.trainers.attribute_tracking import Attributes
 
 run = keepstep.start()
 device, model = run.device, torch.nn.Sequential()

@@ -3,7 +3,7 @@
 import torch
 
 import keepstep
-from keepstep.position.draws import global_generators, has_drawn
+from keepstep.dataloading.random_draws import global_generators, has_drawn
 from tests.accelerators.subclasses import LowBitMomentum
 
 run = keepstep.start()

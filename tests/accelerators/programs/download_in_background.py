@@ -14,9 +14,9 @@ from torch import nn
 
 import keepstep
 from keepstep.protocol.status_page import StatusPage
-from keepstep.snapshot.download import SideDownload
-from keepstep.snapshot.probe import Probe
-from keepstep.snapshot.slots import holdings
+from keepstep.snapshot.async_copy.tensor_probe import Probe
+from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.transfer.device_to_host import SideDownload
 from tests.accelerators.counters import count
 from tests.keepstep.restored import read_snapshot
 

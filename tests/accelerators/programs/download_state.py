@@ -7,7 +7,7 @@ from pathlib import Path
 import torch
 
 import keepstep
-from keepstep.snapshot.slots import holdings
+from keepstep.snapshot.formats.slots import holdings
 from tests.accelerators.counters import count, is_locked, switch
 from tests.keepstep.restored import read_snapshot
 

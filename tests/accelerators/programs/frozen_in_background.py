@@ -6,7 +6,7 @@ from pathlib import Path
 import torch
 
 import keepstep
-from keepstep.snapshot.slots import HEADER, holdings, open_slot, slot_path
+from keepstep.snapshot.formats.slots import HEADER, holdings, open_slot, slot_path
 from tests.accelerators.counters import count
 
 run, shm = keepstep.start(), Path(os.environ["KEEPSTEP_SHM"])

@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import keepstep
-from keepstep.frameworks.in_place import leaves
+from keepstep.state.in_place import leaves
 from tests.accelerators.subclasses import LowBitMomentum, Quantized, Wrapped
 
 KILL_AT, STEPS = 3, 5

@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 import keepstep
 from keepstep.accelerators.torch_build import accelerator_type
-from keepstep.frameworks.pytorch.collectives import summarize
+from keepstep.frameworks.pytorch.distributed.flight_recorder import summarize
 
 device = torch.device(accelerator_type() or "cpu")
 groups = {}

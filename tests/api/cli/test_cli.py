@@ -14,7 +14,7 @@ import httpx
 import pytest
 
 from keepstep.client import BadInput, Client
-from keepstep.client import job_file as reader
+from keepstep.client.submission import job_file as reader
 from keepstep.client.transport import CERTIFICATES, PROXIES
 from tests.api.awkward_texts import ARGV
 from tests.api.cli.calls import job_file, keepstep

@@ -11,10 +11,10 @@ from rich.cells import cell_len
 from typer.main import get_command
 from typer.testing import CliRunner
 
-from keepstep.cli.layout import Table, wrapped
 from keepstep.cli.main import app
-from orchestrator.core.model import Node, NodeState
-from orchestrator.core.states import JobState
+from keepstep.cli.output.layout import Table, wrapped
+from orchestrator.core.model.entities import Node, NodeState
+from orchestrator.core.model.states import JobState
 from tests.api.awkward_texts import PROSE
 from tests.api.cli.calls import in_terminal, keepstep, server_commands
 from tests.api.conftest import NoCluster, Running

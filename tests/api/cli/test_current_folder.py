@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.ray import cluster_record, cluster_starter
-from orchestrator.adapters.ray.driver_client import ClusterAddress, Driver
+from orchestrator.adapters.ray.cluster import cluster_record, cluster_starter
+from orchestrator.adapters.ray.driver.client import ClusterAddress, Driver
 from orchestrator.errors import Unavailable
 from tests.api.conftest import Running
 from tests.cluster.conftest import KEEPSTEP

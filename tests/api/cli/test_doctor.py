@@ -18,17 +18,17 @@ from typer.testing import CliRunner
 from api.cli import doctor, node_doctor
 from api.joining import membership
 from keepstep.cli.main import app
-from keepstep.client.finding import ServerRecord, store_login
+from keepstep.client.discovery import ServerRecord, store_login
 from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.nodes import SqlNodes
+from orchestrator.adapters.db.repositories.nodes import SqlNodes
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.ray.network_node import Machine
+from orchestrator.adapters.ray.cluster.network_node import Machine
 from orchestrator.adapters.vault import FernetVault
-from orchestrator.core.access import UserRole
+from orchestrator.core.access.permissions import UserRole
+from orchestrator.core.model.projects import Project
 from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
-from orchestrator.core.projects import Project
 from orchestrator.maintenance import database, upgrade_database
-from orchestrator.people.users import Users
+from orchestrator.services.accounts.users import Users
 from orchestrator.settings import Settings, access_token, load, secrets_keys
 from orchestrator.state_folder import KEY_FILE
 from tests.api.conftest import Running

@@ -16,23 +16,23 @@ from typer.testing import CliRunner
 from api import server_record
 from keepstep.cli.main import app
 from keepstep.client.errors import SettingsError
-from orchestrator import maintenance, remembered
+from orchestrator import maintenance, saved_options
 from orchestrator.adapters.db.engine import open_engine
-from orchestrator.adapters.db.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import SqlLeases
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.ray import cluster_processes, cluster_record, embedded_cluster
+from orchestrator.adapters.ray.cluster import cluster_processes, cluster_record, embedded_cluster
 from orchestrator.bootstrap import running
 from orchestrator.core.actions import JobStep
-from orchestrator.core.claims import SnapshotSite, Turn
-from orchestrator.core.model import Job
-from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.model.claims import SnapshotSite, Turn
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.errors import Unavailable
 from orchestrator.roles import Role
 from orchestrator.settings import Settings, embedded_name, load
 from tests.orchestrator.make import attempt
 from tests.orchestrator.store.values import new_job, submitted
 from tests.users import AS_NOBODY, needs_root
-from workers.agent.inheritance import Inheritance
+from workers.agent.state.inheritance import Inheritance
 from workers.system.processes import CLUSTER_MARK
 
 
@@ -154,7 +154,7 @@ def test_the_address_stays_until_down_has_outwaited_other_machines(
     head: list[subprocess.Popen[bytes]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(maintenance, "RANKS_END_S", 0.01)
-    remembered.save_network(tmp_path, remembered.Network("t", 6379, "10.0.0.1"))
+    saved_options.save_network(tmp_path, saved_options.Network("t", 6379, "10.0.0.1"))
     settings = load(tmp_path)
     left_running(settings, embedded_name(settings)).close()
     head[0].kill()
@@ -165,7 +165,7 @@ def test_the_address_stays_until_down_has_outwaited_other_machines(
         pass
     assert "until the ranks on other machines have ended" in CliRunner().invoke(app, ["down", "--state-dir", str(tmp_path)]).output
     assert load(tmp_path).cluster_host is None
-    assert remembered.load_network(tmp_path) == remembered.Network("t", 6379, "")
+    assert saved_options.load_network(tmp_path) == saved_options.Network("t", 6379, "")
 
 
 def test_no_server_starts_while_down_ends_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,9 +13,9 @@ from pathlib import Path
 import httpx
 import pytest
 
-from keepstep.client import downloading
 from keepstep.client.client import Client
 from keepstep.client.errors import BadInput
+from keepstep.client.transfer import download
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.job_files import job_with_outputs
@@ -136,7 +136,7 @@ def test_a_job_cannot_lead_server_or_client_out_of_its_folder(server: Running) -
     (home / "outputs/model.json").write_text(json.dumps({"files": [{"path": "../../x", "bytes": 1, "xxh3": "0" * 16}]}))
     assert server.http.get(route).json()["code"] == "files_damaged"
     with pytest.raises(BadInput, match="would leave the folder"):
-        downloading.choose("a", "work", [], lambda top: [{"path": "work/../x", "bytes": 1, "xxh3": None}])
+        download.choose("a", "work", [], lambda top: [{"path": "work/../x", "bytes": 1, "xxh3": None}])
 
 
 @pytest.mark.parametrize("outputs", [{"a": "../x"}, {"a": "/x"}, {"a": "."}, {"a.json": "x"}])

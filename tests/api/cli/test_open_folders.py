@@ -10,7 +10,7 @@ import pytest
 
 from api.cli import doctor
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray import cluster_record, embedded_cluster
+from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
 from orchestrator.adapters.storage.access import close_storage
 from orchestrator.settings import load
 from orchestrator.state_folder import prepare_state_dir

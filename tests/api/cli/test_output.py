@@ -7,14 +7,14 @@ from dataclasses import replace
 
 import pytest
 
-from keepstep.cli.commands.job_facts import job_facts
+from keepstep.cli.commands.job_details import job_facts
 from keepstep.client import Client
-from keepstep.client.speed import speed
+from keepstep.common.formatting.speed import speed
 from orchestrator.core.actions import JobStep
-from orchestrator.core.claims import CopySite, Turn
-from orchestrator.core.model import Event
-from orchestrator.core.pace import Behind
-from orchestrator.core.states import JobState
+from orchestrator.core.model.claims import CopySite, Turn
+from orchestrator.core.model.entities import Event
+from orchestrator.core.model.pace import Behind
+from orchestrator.core.model.states import JobState
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import trained

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.cli.changes import read
+from keepstep.cli.spec_overrides import read
 from keepstep.client import BadInput
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from keepstep.cli.commands.run import parse_gpus
-from keepstep.client import guesses
-from keepstep.client.commands import SHELL, words
 from keepstep.client.errors import BadInput
-from orchestrator.core.spec_defaults import derive_name
+from keepstep.client.submission import framework_detection
+from keepstep.command.command_line import SHELL, words
+from orchestrator.core.submission.spec_defaults import derive_name
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 
@@ -115,7 +115,7 @@ def test_name_and_framework_follow_the_script(tmp_path: Path, command: str, name
     (tmp_path / "lab" / "__main__.py").write_text("from . import model")
     (tmp_path / "lab" / "readers.py").write_text("def read(): from . import model")
     (tmp_path / "lab" / "model.py").write_text("import main, jax.numpy")
-    assert (derive_name(words(command)), guesses.framework_of(words(command), tmp_path)) == (name, framework)
+    assert (derive_name(words(command)), framework_detection.framework_of(words(command), tmp_path)) == (name, framework)
 
 
 def test_a_job_file_needs_no_framework(server: Running, tmp_path: Path) -> None:

@@ -13,8 +13,8 @@ import pytest
 
 from api import server_record
 from api.server import serve
-from keepstep.client import ServerDown, SettingsError, finding
-from keepstep.client.finding import state_folder, stored_token
+from keepstep.client import ServerDown, SettingsError, discovery
+from keepstep.client.discovery import state_folder, stored_token
 from orchestrator.maintenance import database_shown
 from orchestrator.settings import access_token, load
 from orchestrator.state_folder import prepare_state_dir
@@ -91,39 +91,39 @@ def test_second_server_on_a_state_folder_is_refused(tmp_path: Path) -> None:
         assert server_record.is_held(tmp_path)
         with pytest.raises(SettingsError, match="already uses the state folder"), server_record.only_one(tmp_path):
             raise AssertionError("two servers")
-        record = finding.record(tmp_path)
+        record = discovery.record(tmp_path)
         assert record is not None
         process = server_record.process_of(record)
         assert process is not None
         assert process.pid == os.getpid()
-        assert server_record.process_of(finding.ServerRecord(record.address, record.pid, record.started_at - 100)) is None
+        assert server_record.process_of(discovery.ServerRecord(record.address, record.pid, record.started_at - 100)) is None
     assert not server_record.is_held(tmp_path)
-    assert finding.record(tmp_path) is None
+    assert discovery.record(tmp_path) is None
 
 
 def test_finding_a_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ServerDown, match="keepstep up"):
-        finding.find(tmp_path)
+        discovery.find(tmp_path)
     (tmp_path / "server.json").write_text('{"address": "http://127.0.0.1:1", "pid": 999999999, "started_at": 1}')
     with pytest.raises(ServerDown, match="no server runs"):
-        finding.find(tmp_path)
+        discovery.find(tmp_path)
     monkeypatch.setenv("KEEPSTEP_SERVER", "http://10.0.0.1:1/")
     with pytest.raises(SettingsError, match="KEEPSTEP_TOKEN"):
-        finding.find(tmp_path)
+        discovery.find(tmp_path)
     monkeypatch.setenv("KEEPSTEP_TOKEN", "a-token-from-the-environment")
-    assert finding.find(tmp_path) == finding.Found("http://10.0.0.1:1", "a-token-from-the-environment")
+    assert discovery.find(tmp_path) == discovery.Found("http://10.0.0.1:1", "a-token-from-the-environment")
     monkeypatch.setenv("KEEPSTEP_SERVER", "10.0.0.1")
     with pytest.raises(SettingsError, match="must be a URL"):
-        finding.find(tmp_path)
+        discovery.find(tmp_path)
 
 
 def test_the_command_line_finds_the_token_that_the_running_server_asks_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     made = access_token(load(tmp_path))
     with server_record.only_one(tmp_path), server_record.announced(tmp_path, "http://127.0.0.1:1", "chosen-by-an-operator"):
-        assert finding.find(tmp_path) == finding.Found("http://127.0.0.1:1", "chosen-by-an-operator")
+        assert discovery.find(tmp_path) == discovery.Found("http://127.0.0.1:1", "chosen-by-an-operator")
         assert stat.S_IMODE((tmp_path / "server.json").stat().st_mode) == 0o600
         monkeypatch.setenv("KEEPSTEP_TOKEN", "x" * 16)
-        assert finding.find(tmp_path)[1] == "x" * 16
+        assert discovery.find(tmp_path)[1] == "x" * 16
     assert stored_token(tmp_path) == made
 
 

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.cli.commands import show
 from keepstep.cli.main import app
-from keepstep.cli.terminal import RESET, Log, visible
-from orchestrator.core.model import Node, NodeState
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.spec_values import STORED
-from orchestrator.core.states import AttemptState, JobState
+from keepstep.cli.output import show
+from keepstep.cli.output.terminal import RESET, Log, visible
+from orchestrator.core.model.entities import Node, NodeState
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.spec.value_types import STORED
 from tests.api.awkward_texts import EVIL, MARK, PASTE, TITLE, control_characters
 from tests.api.cli.calls import keepstep, server_commands
 from tests.api.conftest import NoCluster, Running

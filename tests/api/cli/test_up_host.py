@@ -12,11 +12,11 @@ from typer.testing import CliRunner
 from api.cli.commands.server import explain_join_obstacle
 from api.server.tls import CERTIFICATE_FILE, KEY_FILE, with_own_certificate
 from keepstep.cli.main import app
+from keepstep.client.discovery import find, store_login
 from keepstep.client.errors import SettingsError
-from keepstep.client.finding import find, store_login
-from orchestrator.adapters.ray.cluster_network import choose_network, resolve_host
-from orchestrator.adapters.ray.cluster_record import Cluster, default_size, load_cluster, save_cluster
-from orchestrator.remembered import Network, forget_host, save_network
+from orchestrator.adapters.ray.cluster.cluster_network import choose_network, resolve_host
+from orchestrator.adapters.ray.cluster.cluster_record import Cluster, default_size, load_cluster, save_cluster
+from orchestrator.saved_options import Network, forget_host, save_network
 from orchestrator.settings import load
 from workers.system.ray_tls import own_hosts
 

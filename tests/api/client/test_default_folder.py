@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.client import job_file
 from keepstep.client.errors import BadInput
+from keepstep.client.submission import job_file
 
 
 @pytest.mark.parametrize(

@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.client import BadInput, packing
-from keepstep.client.packing import Packed, pack
-from keepstep.client.upload_survey import Found, survey
+from keepstep.client import BadInput
+from keepstep.client.submission import bundle
+from keepstep.client.submission.bundle import Packed, pack
+from keepstep.client.submission.file_selection import Found, survey
 from orchestrator.adapters.storage.bundles import Bundles
-from workers.agent.working_dir import prepare
+from workers.preparation.working_dir import prepare
 
 
 def fill(folder: Path, **files: str) -> None:
@@ -107,7 +108,7 @@ def test_an_environment_that_is_left_out_brings_no_folders(tmp_path: Path) -> No
 
 
 def test_the_saved_list_of_exclusions_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keepstep.client.upload_survey.WEIGH_S", 0.0)
+    monkeypatch.setattr("keepstep.client.submission.file_selection.WEIGH_S", 0.0)
     fill(tmp_path, _DOT_gitignore="*.bin\nbig\n", big__x="x", **{f"{n:03}__x_DOT_bin": "x" * n for n in range(300)})
     fill(tmp_path, **{f"many__{n}_DOT_bin": "x" * 100 for n in range(300)})
     found = survey(tmp_path)
@@ -204,7 +205,7 @@ def test_too_big_names_limit_size_and_culprits(tmp_path: Path) -> None:
 
 
 def test_too_large_when_packed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(packing, "MAX_PACKED", 300_000)
+    monkeypatch.setattr(bundle, "MAX_PACKED", 300_000)
     for number in range(7):
         (tmp_path / f"part{number}").write_bytes(os.urandom(100_000 + number))
     with pytest.raises(BadInput, match=r"Largest: part6 0\.1 MiB, part5 [0-9.]+ MiB, part4 0\.1 MiB, part3 0\.1 MiB, part2 0\.1 MiB\."):
@@ -219,7 +220,7 @@ def test_file_that_shrinks_or_grows_while_packing(tmp_path: Path) -> None:
             zipfile.ZipFile(tmp_path / "out.zip", "w") as archive,
             pytest.raises(BadInput, match="live changed while it was packed"),
         ):
-            packing._add(archive, Found("live", path, counted))
+            bundle._add(archive, Found("live", path, counted))
 
 
 @pytest.mark.parametrize("name", ["keepstep.py", "keepstep/__init__.py"])

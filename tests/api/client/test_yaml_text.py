@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from keepstep.cli.changes import read
+from keepstep.cli.spec_overrides import read
 from keepstep.client import BadInput
 from keepstep.client.errors import SettingsError
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.spec_errors import problems
+from orchestrator.core.spec.errors import problems
+from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.settings import load
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, serving

@@ -18,18 +18,19 @@ import httpx
 import psutil
 import pytest
 
-from api.joining import applicant, membership, messages
+from api.http import connections
+from api.joining import join_client, membership, messages
 from api.joining.gate import JoinGate
 from api.joining.pinned_server import PinnedServer
 from api.joining.tokens import parse_token
-from api.server import connections, examples
+from api.rest import examples
 from api.server.app import create_app
 from api.server.serve import Server, _tls
 from api.server.tls import with_own_certificate
 from keepstep.client.errors import ApiError, SettingsError
-from orchestrator.adapters.ray.cluster_record import Cluster
-from orchestrator.adapters.ray.network_node import Machine
-from orchestrator.core.model import Node, NodeState
+from orchestrator.adapters.ray.cluster.cluster_record import Cluster
+from orchestrator.adapters.ray.cluster.network_node import Machine
+from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.errors import Refused
 from orchestrator.settings import load
 from tests.api.cli.calls import keepstep
@@ -103,7 +104,7 @@ def test_one_token_admits_many_machines_without_a_proxy(site: Site, monkeypatch:
     assert invitation["command"] == f"keepstep join {site.url} --token {invitation['token']}"
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
     for machine in (Machine(gpus=0, name="rebooted", labels={"rack": "1"}), Machine("127.0.0.4", gpus=0, name="new")):
-        member = applicant.apply(site.url, invitation["token"], machine)
+        member = join_client.apply(site.url, invitation["token"], machine)
         membership.save(site.folder, member)
         assert (membership.load(site.folder).machine, member.ray_token) == (machine, RAY_TOKEN)
     assert (site.folder / membership.FILE).stat().st_mode & 0o077 == 0

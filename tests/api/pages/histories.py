@@ -9,12 +9,12 @@ import numpy as np
 
 from keepstep.protocol.report import RankPhase, Source, StepTimes
 from orchestrator.core.actions import JobStep
-from orchestrator.core.ledger.idle import Capacity
-from orchestrator.core.ledger.periods import HOUR, Period, Share, scaled, stretch
-from orchestrator.core.model import Event, Job
-from orchestrator.core.pace import Pace, Progress
-from orchestrator.core.states import AttemptState, JobState
-from orchestrator.jobs.submission import new_job_id
+from orchestrator.core.ledger.idle_gpus import Capacity
+from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.model.pace import Pace, Progress
+from orchestrator.core.model.periods import HOUR, Period, Share, scaled, stretch
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.services.jobs.submission import new_job_id
 from tests.api.conftest import Running
 from tests.orchestrator import make
 from workers.contract.messages import CheckpointRecord, FailureClass, FollowUp, Incident, Outcome, RankReport, RankState

@@ -8,9 +8,9 @@ from dataclasses import replace
 import numpy as np
 
 from orchestrator.core.actions import JobStep
-from orchestrator.core.sets.moves import Moves
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import JobState
+from orchestrator.core.experiments.decision import Moves
+from orchestrator.core.model.states import JobState
+from orchestrator.core.spec.job_spec import JobSpec
 from tests.api.conftest import Running
 from tests.orchestrator.sets.made_trials import Figures, concluded, study
 from workers.metrics.history import History

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import Page, expect
 
-from orchestrator.core.access import AuditEntry
+from orchestrator.core.access.permissions import AuditEntry
+from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
-from orchestrator.core.states import JobState
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.histories import add_capacity, trained, warn
 from tests.api.pages.made_sets import studied, swept

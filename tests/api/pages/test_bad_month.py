@@ -11,11 +11,11 @@ from api.pages.views.feed import has_overcome
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
 from orchestrator.core.actions import JobStep
-from orchestrator.core.feed import FeedItem
-from orchestrator.core.model import Event
+from orchestrator.core.insights.feed import FeedItem
+from orchestrator.core.model.entities import Event
+from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import NodeChange, NodeEvent, NodeRecord
-from orchestrator.core.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.orchestrator import make

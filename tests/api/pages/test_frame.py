@@ -12,8 +12,8 @@ import pytest
 from fastapi import APIRouter, Request, Response
 from playwright.sync_api import Page, expect
 
+from api.http import security_headers
 from api.pages import app, polling, rendering
-from api.server import security_headers
 from keepstep import Client
 from orchestrator.errors import NotFound, Unavailable
 from tests.api.conftest import TOKEN, Running

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from keepstep.client import Client
+from orchestrator.core.experiments.studies import rule
+from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
 from orchestrator.core.nodes.shared_storage import StorageProof
-from orchestrator.core.states import JobState
-from orchestrator.core.studies import rule
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import scrape

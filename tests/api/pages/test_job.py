@@ -10,13 +10,13 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from api.http import threads
 from api.pages.routes import job as routes
-from api.server import threads
 from keepstep.client import Client
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.pace import Behind
-from orchestrator.core.states import JobState
+from orchestrator.core.model.pace import Behind
+from orchestrator.core.model.states import JobState
 from tests.api.conftest import TOKEN, Running
 from tests.api.pages.histories import incident, rank, trained
 from tests.api.pages.page_text import missing, page_text

@@ -7,10 +7,10 @@ import re
 import pytest
 
 from api.pages.views import job_actions
-from keepstep.client.drills import FAULTS
-from orchestrator.core.model import Job
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import Desired, JobState
+from keepstep.schemas.drills import FAULTS
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.spec.job_spec import JobSpec
 from tests.api.awkward_texts import HOSTILE
 from tests.api.conftest import NoCluster, Running
 from tests.api.pages.conftest import Visitor

@@ -14,10 +14,10 @@ from api.pages.views import incidents, performance
 from api.pages.views.headline import headline
 from api.pages.views.timeline import main_metric
 from keepstep.protocol.report import RankPhase, Source
-from orchestrator.core.cost_forecast import CostForecast
+from orchestrator.core.ledger.cost_forecast import CostForecast
 from orchestrator.core.ledger.totals import Totals
-from orchestrator.core.pace import Pace, Progress
-from orchestrator.core.states import JobState
+from orchestrator.core.model.pace import Pace, Progress
+from orchestrator.core.model.states import JobState
 from tests.api.pages.histories import incident, rank
 from tests.orchestrator import make
 from workers.contract.messages import FailureClass, FollowUp

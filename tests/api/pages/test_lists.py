@@ -11,13 +11,13 @@ import httpx
 import pytest
 from markupsafe import Markup
 
+from api.http import threads
 from api.pages.charts.strips import barcode, rail
 from api.pages.views import job_list, nodes
-from api.server import threads
-from orchestrator.core.model import NodeState, Wish
+from orchestrator.core.model.entities import NodeState, Wish
+from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
 from orchestrator.core.nodes.records import Cordon, NodeRecord
-from orchestrator.core.states import JobState
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
 from tests.api.pages.histories import trained

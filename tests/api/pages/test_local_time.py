@@ -12,7 +12,7 @@ from api.pages.charts.axes import Scale, time_ticks
 from api.pages.formats import DAY, when
 from api.pages.time_zone import COOKIE, ZONE, zone_of
 from orchestrator.core.actions import JobStep
-from orchestrator.core.model import Event
+from orchestrator.core.model.entities import Event
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
 from tests.api.pages.histories import trained

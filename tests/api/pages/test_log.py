@@ -8,7 +8,7 @@ import threading
 import pytest
 from playwright.sync_api import expect
 
-from api.server import threads
+from api.http import threads
 from tests.api.awkward_texts import HOSTILE
 from tests.api.conftest import TOKEN, Running
 from tests.api.job_logs import Logs

@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from api.http import connections
 from api.pages.app import ROUTERS
 from api.pages.routes.login import destination
-from api.server import auth, connections, credentials, sessions
+from api.security import auth, credentials, sessions
 from keepstep import Client
-from orchestrator.adapters.db.tickets import KEEP_S
+from orchestrator.adapters.db.repositories.tickets import KEEP_S
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.api.pages.conftest import Visitor

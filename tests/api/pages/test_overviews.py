@@ -7,7 +7,7 @@ import re
 import shutil
 
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.states import JobState
+from orchestrator.core.model.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import add_capacity, trained, warn

@@ -9,12 +9,12 @@ from datetime import datetime
 import pytest
 
 from orchestrator.core.actions import JobStep
-from orchestrator.core.cost_limits import CostLimit
-from orchestrator.core.ledger.periods import HOUR, Meter, Period, Share
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model import Event
-from orchestrator.core.pace import Pace, Progress
-from orchestrator.core.states import JobState
+from orchestrator.core.model.cost_limits import CostLimit
+from orchestrator.core.model.entities import Event
+from orchestrator.core.model.pace import Pace, Progress
+from orchestrator.core.model.periods import HOUR, Meter, Period, Share
+from orchestrator.core.model.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor

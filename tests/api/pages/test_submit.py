@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 import pytest
 
-from orchestrator.core.model import Job
-from orchestrator.core.states import JobState
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import JobState
 from tests.api.archives import zipped
 from tests.api.awkward_texts import HOSTILE
 from tests.api.conftest import Running
@@ -76,7 +76,7 @@ def test_uploads_are_checked(visitor: Visitor, monkeypatch: pytest.MonkeyPatch) 
     assert "nearest file is code/train.py" in send(visitor, form, zipped("code/train.py")).text
     assert "will not find train.py" in send(visitor, form, spec=SPEC).text
     assert send(visitor, form, zipped("x"), csrf="other").status_code == 403
-    monkeypatch.setattr("api.server.body.MAX_PACKED", 0)
+    monkeypatch.setattr("api.http.body.MAX_PACKED", 0)
     assert send(visitor, form, bytes(1024**2)).status_code == 413
 
 

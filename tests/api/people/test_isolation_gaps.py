@@ -11,9 +11,9 @@ from typer.testing import CliRunner
 
 from keepstep.cli.main import app
 from orchestrator.adapters.storage import access
-from orchestrator.core.access import User, UserRole
-from orchestrator.core.isolation import IsolationSupport, isolation_gaps
-from orchestrator.core.projects import Project
+from orchestrator.core.access.isolation import IsolationSupport, isolation_gaps
+from orchestrator.core.access.permissions import User, UserRole
+from orchestrator.core.model.projects import Project
 from tests.api.conftest import TOKEN
 from tests.api.people.conftest import Team
 from tests.users import needs_root, open_to_nobody

@@ -13,8 +13,8 @@ from pathlib import Path
 import httpx
 import pytest
 
-from orchestrator.core.projects import Project
-from orchestrator.core.states import JobState
+from orchestrator.core.model.projects import Project
+from orchestrator.core.model.states import JobState
 from tests.api.people.conftest import Team
 from tests.api.server_state import change_job, store_checkpoints
 from tests.users import AS_NOBODY, NOBODY, needs_root

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from api.pages import app as pages
-from api.server import auth, permissions
+from api.security import auth, permissions
 from tests.api.conftest import Running
 from tests.api.people.conftest import Team
 

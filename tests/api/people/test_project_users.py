@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.core.group_spec import group_spec
-from orchestrator.core.model import Event, Job
-from orchestrator.core.states import JobState
-from orchestrator.jobs.submission import new_job_id
-from orchestrator.people.project_users import ProjectUsers
+from orchestrator.core.lifecycle.group_spec import group_spec
+from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.model.states import JobState
+from orchestrator.services.accounts.project_users import ProjectUsers
+from orchestrator.services.jobs.submission import new_job_id
 from orchestrator.settings import load
 from tests.api.conftest import Running
 from tests.api.people.conftest import Team

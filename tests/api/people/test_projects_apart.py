@@ -10,10 +10,10 @@ from typing import Any
 import httpx
 import pytest
 
-from api.server import auth
+from api.security import auth
 from keepstep.client import Client
-from keepstep.client.upload_manifest import PART_BYTES, Manifest, checksum, upload_id
-from orchestrator.core.states import JobState
+from keepstep.client.transfer.upload_manifest import PART_BYTES, Manifest, checksum, upload_id
+from orchestrator.core.model.states import JobState
 from tests.api.archives import zipped
 from tests.api.conftest import TOKEN
 from tests.api.pages.histories import trained

@@ -16,9 +16,9 @@ from keepstep.client import Client
 from orchestrator.adapters.db.rows import row
 from orchestrator.adapters.db.tables import EVENTS, JOBS
 from orchestrator.adapters.storage.uploads import Uploads
-from orchestrator.core.states import JobState
-from orchestrator.jobs.retention import Retention
-from orchestrator.jobs.submission import new_job_id
+from orchestrator.core.model.states import JobState
+from orchestrator.services.jobs.retention import Retention
+from orchestrator.services.jobs.submission import new_job_id
 from tests.api.conftest import Running
 from tests.api.people.conftest import Team
 from tests.api.server_state import change_job, store_checkpoints

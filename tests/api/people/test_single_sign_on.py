@@ -16,9 +16,9 @@ import trustme
 from fastapi import FastAPI
 
 from api import server_record
-from api.server import connections
+from api.http import connections
+from api.security.single_sign_on import Provider
 from api.server.serve import Server, _listening, _tls
-from api.server.single_sign_on import Provider
 from keepstep.client import Client
 from keepstep.client.errors import SettingsError
 from orchestrator.settings import load

@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from orchestrator.adapters import senders
-from orchestrator.core.notices import Notice
+from orchestrator.core.notifications.messages import Notice
 from tests.api.conftest import Running
 from tests.api.monitoring import receiving
 from tests.api.people.conftest import Team

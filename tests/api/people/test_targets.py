@@ -21,13 +21,13 @@ from standardwebhooks import Webhook, WebhookVerificationError
 from keepstep import Client
 from keepstep.client import ApiError
 from orchestrator.adapters.vault import FernetVault
-from orchestrator.core.decision import JobDecision
+from orchestrator.core.lifecycle.decision import JobDecision
+from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import NodeEvent
-from orchestrator.core.states import JobState
-from orchestrator.notices import targets
-from orchestrator.notices.courier import Courier
-from orchestrator.notices.targets import Targets
+from orchestrator.services.notifications import receivers
+from orchestrator.services.notifications.dispatcher import Courier
+from orchestrator.services.notifications.receivers import Targets
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.monitoring import Receiver, receiving
@@ -118,7 +118,7 @@ def test_a_silent_target_delays_no_other(post: Post, monkeypatch: pytest.MonkeyP
         post.fail()
         post.deliver()
         assert (len(post.receiver.received), stuck.done()) == (2, False)
-        monkeypatch.setattr(targets, "SEND_S", 0.05)
+        monkeypatch.setattr(receivers, "SEND_S", 0.05)
         assert Client().test_target("a-silent") == {"sent": False, "error": "the receiver did not finish its answer within 0.05 s"}
     stuck.result(5)
     assert post.deliver()["a-silent"]["last_error"].startswith("the receiver cannot be reached")

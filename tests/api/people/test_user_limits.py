@@ -18,8 +18,8 @@ import httpx
 import pytest
 from sqlalchemy import update
 
-from api.server import connections, threads
-from keepstep.client.upload_manifest import Manifest, checksum, upload_id
+from api.http import connections, threads
+from keepstep.client.transfer.upload_manifest import Manifest, checksum, upload_id
 from orchestrator.adapters.db.engine import writing
 from orchestrator.adapters.db.tables import JOBS
 from tests.api.conftest import TOKEN, Running
@@ -118,7 +118,7 @@ def test_connections_count_across_tokens_until_they_close(server: Running, team:
 
 
 def test_the_open_requests_of_a_user_share_a_memory_limit(team: Team, held: HeldConnections, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("api.server.request_limits.USER_MEMORY", 1000)
+    monkeypatch.setattr("api.http.request_limits.USER_MEMORY", 1000)
     ann = team.add("ann", "submitter", "default")
     bob = team.add("bob", "submitter", "default")
     path = f"/uploads/a-{'0' * 16}"
@@ -151,7 +151,7 @@ def test_admins_do_not_wait_for_the_threads_of_users(server: Running, team: Team
 
 @pytest.mark.slow
 def test_refused_changes_cannot_fill_the_audit_log(server: Running, team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("api.server.request_limits.WINDOW_S", 3600.0)
+    monkeypatch.setattr("api.http.request_limits.WINDOW_S", 3600.0)
     ann = team.add("ann", "submitter", "default")
     bob = team.add("bob", "submitter", "default")
     job_id = ann.post("/jobs", json=server.spec()).json()["id"]

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from api.server import credentials
-from orchestrator.core.states import JobState
+from api.security import credentials
+from orchestrator.core.model.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.people.conftest import Team
 from tests.api.server_state import change_job

@@ -12,8 +12,8 @@ import httpx
 import pytest
 from sqlalchemy import event
 
-from api.server import credentials
-from api.server.auth import OPEN
+from api.security import credentials
+from api.security.auth import OPEN
 from orchestrator.adapters.db import write_probe
 from tests.api.conftest import TOKEN, Running
 

@@ -21,7 +21,7 @@ import httpx
 import pytest
 from fsspec.implementations.local import LocalFileSystem
 
-from api.server import body, threads
+from api.http import body, threads
 from orchestrator.adapters.storage.bundles import MAX_PACKED
 from orchestrator.adapters.storage.zip_check import check
 from tests.api.archives import zip_of

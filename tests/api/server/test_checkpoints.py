@@ -21,7 +21,7 @@ from typer.testing import CliRunner
 
 from keepstep.cli.commands.checkpoints import _condition as condition
 from keepstep.cli.main import app
-from keepstep.snapshot.format import folder_name
+from keepstep.snapshot.formats.checkpoint_format import folder_name
 from orchestrator.adapters.storage.checkpoints import READERS
 from orchestrator.core.actions import JobStep
 from tests.api.cli.calls import keepstep

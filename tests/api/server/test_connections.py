@@ -16,7 +16,7 @@ import psutil
 import pytest
 from fastapi import FastAPI
 
-from api.server import connections
+from api.http import connections
 from tests.api.conftest import TOKEN, Running
 
 HEAD = "HTTP/1.1\r\nHost: x\r\n"
@@ -153,7 +153,7 @@ def test_what_anyone_can_send_is_not_logged(server: Running, caplog: pytest.LogC
             assert client.recv(9) == b"HTTP/1.1 "
             while client.recv(1000) if "POST" in sent else b"":
                 pass
-    assert {record.name for record in caplog.records} <= {"api.server.credentials"}
+    assert {record.name for record in caplog.records} <= {"api.security.credentials"}
 
 
 def test_body_lines_do_not_count_as_headers(server: Running) -> None:

@@ -23,12 +23,12 @@ from schemathesis.specs.openapi.checks import (
     status_code_conformance,
 )
 
-from api.server.routes import health
-from keepstep.snapshot.format import FOLDER, MANIFEST, folder_name
+from api.rest.routes import health
+from keepstep.snapshot.formats.checkpoint_format import FOLDER, MANIFEST, folder_name
 from orchestrator.core.actions import JobStep
-from orchestrator.core.group_spec import group_spec
-from orchestrator.core.model import Attempt, Event
-from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.lifecycle.group_spec import group_spec
+from orchestrator.core.model.entities import Attempt, Event
+from orchestrator.core.model.states import AttemptState, JobState
 from tests.api.conftest import TOKEN, Running
 from tests.api.server_state import change_job
 from tests.orchestrator.store.values import T0, checkpoint, incident, rank

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.cli.commands import costs
 from keepstep.client import client
-from keepstep.client.buckets import BUCKETS
+from keepstep.common.formatting.ledger_buckets import BUCKETS
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.ledger.totals import FAILURES, WASTES
 from tests.api.cli.calls import keepstep

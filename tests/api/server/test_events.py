@@ -9,9 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from api.server import eventstream
+from api.rest import event_stream
 from keepstep.client.transport import StreamEvent, Transport
-from orchestrator.core.model import Event
+from orchestrator.core.model.entities import Event
 from tests.api.conftest import TOKEN, Running
 
 
@@ -57,7 +57,7 @@ def test_a_bad_id_is_refused_and_a_job_that_is_not_there_is_not_found(server: Ru
 
 
 def test_an_idle_stream_sends_keepalives(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eventstream, "ALIVE_S", 0.0)
+    monkeypatch.setattr(event_stream, "ALIVE_S", 0.0)
     job = server.submit()["id"]
     with server.http.stream("GET", f"/api/v1/jobs/{job}/events", headers={"Accept": "text/event-stream"}) as answer:
         assert any(line == ": waiting" for line in answer.iter_lines())

@@ -19,9 +19,9 @@ from tests.api.conftest import Running
 from tests.api.job_logs import Logs
 from tests.api.server_state import job as job  # a fixture
 from workers.checkpoint.catalog import stage
-from workers.checkpoint.storage import Untrusted, open_folder
 from workers.contract.agent_messages import Unfit
 from workers.contract.messages import CheckpointRecord
+from workers.storage.folders import Untrusted, open_folder
 
 ARRAYS = "shared-0.safetensors"
 

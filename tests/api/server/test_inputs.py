@@ -16,15 +16,15 @@ from sqlalchemy import update
 from typer.testing import CliRunner
 
 from keepstep.cli.main import app
-from keepstep.client import sending
 from keepstep.client.client import Client
 from keepstep.client.errors import ApiError, BadInput
-from keepstep.client.upload_manifest import Manifest, checksum, upload_id
+from keepstep.client.transfer import upload
+from keepstep.client.transfer.upload_manifest import Manifest, checksum, upload_id
 from orchestrator.adapters.db.tables import JOBS
 from orchestrator.adapters.storage.uploads import Uploads
-from orchestrator.core.group_spec import group_spec
-from orchestrator.core.model import Attempt
-from orchestrator.core.states import AttemptState
+from orchestrator.core.lifecycle.group_spec import group_spec
+from orchestrator.core.model.entities import Attempt
+from orchestrator.core.model.states import AttemptState
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
 from tests.keepstep.snapshot.object_store import s3_url  # noqa: F401
 from tests.workers.preparation.nodes import Node
@@ -37,7 +37,7 @@ FILES = {"a.txt": b"first", "empty": b"", "deep/large": os.urandom(40_500), "zer
 
 @pytest.fixture
 def data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(sending, "PART_BYTES", 1000)
+    monkeypatch.setattr(upload, "PART_BYTES", 1000)
     monkeypatch.setattr(inputs, "LINKS", tmp_path / "links")
     for path, content in FILES.items():
         (tmp_path / "my data" / path).parent.mkdir(parents=True, exist_ok=True)
@@ -126,8 +126,8 @@ def test_an_upload_outlives_its_server(data: Path, upgraded: Path, monkeypatch: 
         (data.parent / "state").mkdir()
         start()
         stop = midway(stack.close)
-        monkeypatch.setattr(sending, "SENDERS", 1)
-        monkeypatch.setattr(sending, "PART_BYTES", 250)
+        monkeypatch.setattr(upload, "SENDERS", 1)
+        monkeypatch.setattr(upload, "PART_BYTES", 250)
         assert Client().upload(data / "deep/large", progress)["complete"]
     assert stages.count("waiting") == 1
     assert stages.count("sending") < 162 + 10

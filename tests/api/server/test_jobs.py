@@ -13,10 +13,10 @@ from urllib.parse import quote
 import httpx
 import pytest
 
-from api.server.answers.times import utc
-from api.server.routes.jobs import fingerprint
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import Desired
+from api.http.timestamps import utc
+from api.rest.routes.jobs import fingerprint
+from orchestrator.core.model.states import Desired
+from orchestrator.core.spec.job_spec import JobSpec
 from tests.api.awkward_texts import ARGV
 from tests.api.conftest import Running
 

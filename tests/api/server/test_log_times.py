@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from api.server import logstream
+from api.rest import log_stream
 from orchestrator.adapters.storage.logs import LogStore
 from tests.api.conftest import Running
 from tests.api.job_logs import Logs, restarted
-from workers.logs.times import RECORD
+from workers.logs.timestamps import RECORD
 
 
 def second(number: int) -> str:
@@ -29,7 +29,7 @@ def rotate(path: Path) -> None:
 @pytest.fixture
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("ROUND_BYTES", "SMALLEST_BLOCK", "SEND_BYTES"):
-        monkeypatch.setattr(logstream, name, 32)
+        monkeypatch.setattr(log_stream, name, 32)
 
 
 def test_a_line_has_the_time_of_its_end(server: Running) -> None:
@@ -105,7 +105,7 @@ def test_a_follower_gets_the_backlog_in_order_and_does_not_wait_for_silent_ranks
 
 def one_round(logs: Logs) -> Iterator[bytes]:
     """Read without a socket, whose buffers would let the server run ahead."""
-    return logstream._news(LogStore(str(logs.folder.parent)), None, logstream.Cursor(1, 0), True, logstream.Text(False, False, False))
+    return log_stream._news(LogStore(str(logs.folder.parent)), None, log_stream.Cursor(1, 0), True, log_stream.Text(False, False, False))
 
 
 @pytest.mark.usefixtures("small_blocks")

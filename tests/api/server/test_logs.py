@@ -14,8 +14,9 @@ import fsspec
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from api.server import logstream, threads
-from api.server.logstream import SKIPPED, Cursor, parse_cursor
+from api.http import threads
+from api.rest import log_stream
+from api.rest.log_stream import SKIPPED, Cursor, parse_cursor
 from keepstep.client.transport import StreamEvent
 from orchestrator.adapters.storage.logs import LONGEST_LINE, LogStore, Position, cut, read
 from tests.api.conftest import Running
@@ -321,7 +322,7 @@ def test_restarts_of_ranks_are_reported(server: Running) -> None:
 
 
 def test_an_idle_stream_sends_keepalives(server: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logstream, "ALIVE_S", 0.0)
+    monkeypatch.setattr(log_stream, "ALIVE_S", 0.0)
     logs = Logs(server)
     path, headers = f"/api/v1/jobs/{logs.id}/logs", {"Accept": "text/event-stream"}
     with server.http.stream("GET", path, params={"follow": "true"}, headers=headers) as answer:

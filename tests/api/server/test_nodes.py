@@ -13,11 +13,11 @@ from keepstep import Client
 from keepstep.client import ApiError
 from keepstep.reasons import EventReason, Reason
 from orchestrator.core.actions import JobStep
-from orchestrator.core.decision import JobDecision
-from orchestrator.core.model import Event
+from orchestrator.core.lifecycle.decision import JobDecision
+from orchestrator.core.model.entities import Event
+from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
-from orchestrator.core.states import JobState
-from orchestrator.notices.courier import Courier
+from orchestrator.services.notifications.dispatcher import Courier
 from tests.api.awkward_texts import EVIL, PROSE, control_characters
 from tests.api.cli.calls import in_terminal, keepstep
 from tests.api.conftest import Running

@@ -23,7 +23,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.writing.writer import SnapshotWriter
 from orchestrator.adapters.db.engine import open_engine
 from orchestrator.adapters.db.store import SqlStore
 from workers.checkpoint.writer import commit, write_share

@@ -15,11 +15,11 @@ import pytest
 from fastapi import FastAPI
 
 from api.cli import doctor
-from api.server import connections
+from api.http import connections
 from api.server.port_guard import _bind_guard, guarding
 from api.server.serve import Server, _listening
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray import cluster_processes, cluster_record, embedded_cluster
+from orchestrator.adapters.ray.cluster import cluster_processes, cluster_record, embedded_cluster
 from orchestrator.settings import Settings, load
 from tests.cluster.conftest import wait_for
 from tests.users import NOBODY, needs_root

@@ -11,7 +11,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from api.pages.polling import PollCache
 from api.pages.rendering import POLL
-from api.server import auth
+from api.security import auth
 from orchestrator.principal import SERVER, OnBehalf, Principal
 from tests.api.conftest import Running
 from tests.simulation.clock import SimClock
@@ -40,7 +40,7 @@ def test_the_parts_of_a_use_case_act_for_its_principal(server: Running) -> None:
 
 def test_no_route_reaches_around_its_use_cases() -> None:
     """An import contract keeps routes from the database. The application's state would be another way there."""
-    routes = [file for package in ("api.server.routes", "api.pages.routes") for file in Path(str(files(package))).glob("*.py")]
+    routes = [file for package in ("api.rest.routes", "api.pages.routes") for file in Path(str(files(package))).glob("*.py")]
     assert len(routes) > 15
     assert [file.name for file in routes if "app.state" in file.read_text()] == []
 

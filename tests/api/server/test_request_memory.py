@@ -21,8 +21,8 @@ from typing import Any
 import httpx
 import pytest
 
-from api.server.permissions import TABLE
-from keepstep.client.upload_manifest import upload_id
+from api.security.permissions import TABLE
+from keepstep.client.transfer.upload_manifest import upload_id
 from tests.api.conftest import TOKEN
 
 pytestmark = pytest.mark.slow

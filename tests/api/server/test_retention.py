@@ -20,8 +20,8 @@ from orchestrator.adapters.db.tables import EVENTS, JOBS
 from orchestrator.adapters.storage.uploads import Uploads
 from orchestrator.bootstrap import at_work
 from orchestrator.core.actions import JobStep
-from orchestrator.jobs import retention
-from orchestrator.jobs.retention import Retention
+from orchestrator.services.jobs import retention
+from orchestrator.services.jobs.retention import Retention
 from tests.api.archives import zip_of
 from tests.api.conftest import Running
 from workers.contract.messages import CheckpointRecord

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from api.server.answers.jobs import rank_answer
-from api.server.answers.nodes import HISTORY
+from api.rest.serializers.jobs import rank_answer
+from api.rest.serializers.nodes import HISTORY
 from keepstep.protocol.report import ErrorReport
 from orchestrator.adapters.storage.log_search import MAX_CHARACTERS
-from orchestrator.core.spec_errors import MAX_PROBLEMS
+from orchestrator.core.spec.errors import MAX_PROBLEMS
 from tests.api.conftest import Running
 from workers.contract.messages import RankReport, RankState
 from workers.contract.timesheet import Bucket

@@ -15,7 +15,7 @@ import httpx
 import pytest
 
 from orchestrator.adapters.storage import code_archives
-from orchestrator.core.states import JobState
+from orchestrator.core.model.states import JobState
 from tests.api.archives import zip_of, zipped
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import Running

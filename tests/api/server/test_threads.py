@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from api.server import threads
-from orchestrator.jobs.planning import JobPlanner
+from api.http import threads
+from orchestrator.services.jobs.planning import JobPlanner
 from tests.api.conftest import TOKEN, Running
 
 CLIENTS = 60  # more than all threads that Starlette would give to all routes together

@@ -17,7 +17,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from api.server import connections
+from api.http import connections
 from api.server.serve import Server, _listening, _tls
 from keepstep.client.transport import trusted
 from orchestrator.settings import load

@@ -10,9 +10,9 @@ from keepstep.client import Client
 from keepstep.protocol.verification import Verification
 from orchestrator.adapters.db.engine import writing
 from orchestrator.adapters.db.tables import INCIDENTS
-from orchestrator.core.job_warnings import MAX_PER_REASON
-from orchestrator.core.model import Job
-from orchestrator.core.states import JobState
+from orchestrator.core.insights.job_warnings import MAX_PER_REASON
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import JobState
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.api.pages.histories import trained, warn

@@ -5,7 +5,7 @@ import threading
 import time
 from pathlib import Path
 
-from orchestrator.adapters.ray import driver, monitors
+from orchestrator.adapters.ray.driver import monitors, program
 
 
 def follow(file: Path) -> None:
@@ -16,4 +16,4 @@ def follow(file: Path) -> None:
 
 
 threading.Thread(target=follow, args=[Path(sys.argv.pop(1)) / "impatient"], daemon=True).start()
-driver.main()
+program.main()

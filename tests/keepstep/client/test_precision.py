@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.spec_sets import Study
-from orchestrator.core.studies.precision import compare
-from orchestrator.core.studies.trials import trial_spec
+from orchestrator.core.experiments.studies.precision import compare
+from orchestrator.core.experiments.trials import trial_spec
+from orchestrator.core.spec.experiments import Study
+from orchestrator.core.spec.job_spec import JobSpec
 from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
 from tests.keepstep.group import CLEAN
 from tests.keepstep.warm import Warm

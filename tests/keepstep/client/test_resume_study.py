@@ -12,15 +12,15 @@ import pytest
 import torch
 
 from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.trainers.replay import UNKNOWN, warn_lost
+from keepstep.frameworks.pytorch.loaders.replay import UNKNOWN, warn_lost
 from keepstep.protocol.rank_config import read_environment
-from keepstep.rank.fingerprints import LINE_BYTES, fingerprints, from_log, to_lines
+from keepstep.rank.reporting.fingerprints import LINE_BYTES, fingerprints, from_log, to_lines
 from keepstep.reasons import EventReason
 from keepstep.run import Run
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.spec_sets import Study
-from orchestrator.core.studies.resume import Answer, Trace, TrialWarning, judge, judge_alone, pauses, read_trace
-from orchestrator.core.studies.trials import trial_spec
+from orchestrator.core.experiments.studies.resume import Answer, Trace, TrialWarning, judge, judge_alone, pauses, read_trace
+from orchestrator.core.experiments.trials import trial_spec
+from orchestrator.core.spec.experiments import Study
+from orchestrator.core.spec.job_spec import JobSpec
 from tests.keepstep.client.traces import EVENTS, trace_of
 from tests.keepstep.warm import Warm
 

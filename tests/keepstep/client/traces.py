@@ -7,7 +7,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from keepstep.reasons import EventReason
-from orchestrator.core.studies.resume import Trace, read_trace
+from orchestrator.core.experiments.studies.resume import Trace, read_trace
 from tests.keepstep.warm import Warm
 
 EVENTS = (EventReason.DRILL_INJECTED, EventReason.RESUME_REQUESTED)

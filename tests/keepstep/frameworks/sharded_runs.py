@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 import keepstep
 from keepstep.protocol.notes import notes
 from keepstep.protocol.verification import read_sketches
-from keepstep.snapshot.slots import holdings
+from keepstep.snapshot.formats.slots import holdings
 from tests.keepstep.frameworks.exact_resume import newest_complete_step, step_lines
 from tests.keepstep.local_runs import assert_verified, store_checkpoint
 from tests.keepstep.warm import Warm

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 
-from keepstep.frameworks.pytorch.accumulation import Windows, reopen
+from keepstep.frameworks.pytorch.state.accumulation import Windows, reopen
 
 
 class Script:

@@ -24,9 +24,9 @@ import torch
 from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
-from keepstep.frameworks.attributes.tracking import Attributes, by_class
-from keepstep.frameworks.model_files import Move, location
-from keepstep.snapshot.tree import flatten, unflatten
+from keepstep.integrations.trainers.attribute_tracking import Attributes, by_class
+from keepstep.state.model_files import Move, location
+from keepstep.state.tree import flatten, unflatten
 
 
 class Mode(enum.Enum):

@@ -12,9 +12,9 @@ import torch
 
 import keepstep
 from keepstep.protocol.notes import notes
-from keepstep.snapshot.elastic import same
-from keepstep.snapshot.sequences import COLUMNS, DEQUE, NAMED, NUMBERS, STACKED, pack_sequences, unpack_sequences
-from keepstep.snapshot.tree import StateError, flatten, unflatten
+from keepstep.state.elastic import same
+from keepstep.state.sequences import COLUMNS, DEQUE, NAMED, NUMBERS, STACKED, pack_sequences, unpack_sequences
+from keepstep.state.tree import StateError, flatten, unflatten
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.local_runs import plain_run, resumed_run, store_checkpoint
 

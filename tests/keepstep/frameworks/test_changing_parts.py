@@ -12,9 +12,9 @@ from keepstep.frameworks.plain import Plain
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
+from keepstep.rank.stages.stage import differences
 from keepstep.reasons import EventReason
 from keepstep.run import Run
-from keepstep.stages.stage import differences
 from tests.keepstep.frameworks.exact_resume import broken_and_uninterrupted
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.warm import Warm

@@ -8,8 +8,8 @@ import pytest
 
 from tests.keepstep.warm import Warm
 from tests.workers.make import order, silent
-from workers.agent.rank_reports import Window
-from workers.agent.watched_rank import WatchedRank
+from workers.agent.ranks.rank_reports import Window
+from workers.agent.ranks.watched_rank import WatchedRank
 
 pytestmark = pytest.mark.slow
 

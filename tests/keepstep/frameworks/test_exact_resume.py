@@ -11,7 +11,7 @@ import pytest
 from keepstep.protocol.notes import notes
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
-from keepstep.snapshot.slots import holdings, pinned_steps
+from keepstep.snapshot.formats.slots import holdings, pinned_steps
 from tests.keepstep.frameworks.exact_resume import final_weights, newest_complete_step, step_lines
 from tests.keepstep.group import Group, alone
 from tests.keepstep.warm import Warm

@@ -23,13 +23,13 @@ from torchdata import nodes
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.stateful_dataloader import _StatefulMultiProcessingDataLoaderIter as WorkerIterator
 
-from keepstep.frameworks.attributes.tracking import FILES, Attributes
 from keepstep.frameworks.plain import Plain
 from keepstep.frameworks.pytorch.adapter import load
-from keepstep.frameworks.pytorch.settings import TorchSettings
-from keepstep.frameworks.trainers.replay import DataPosition
+from keepstep.frameworks.pytorch.loaders.replay import DataPosition
+from keepstep.frameworks.pytorch.state.hyperparameters import TorchSettings
+from keepstep.integrations.trainers.attribute_tracking import FILES, Attributes
 from keepstep.run import Run
-from keepstep.snapshot.tree import StateError
+from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import plain_run, resumed_run
 
 

@@ -10,9 +10,10 @@ import pytest
 import torch
 
 from keepstep.data import Batches
-from keepstep.position.draws import global_generators
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.dataloading.random_draws import global_generators
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.tree import StateError
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.restored import read_snapshot
 

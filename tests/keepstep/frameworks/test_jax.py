@@ -15,7 +15,7 @@ from tests.keepstep.group import CLEAN, PROGRAMS, QUIET, Group
 from tests.keepstep.local_runs import assert_verified
 from tests.keepstep.restored import read_snapshot
 from workers.checkpoint.catalog import stage
-from workers.checkpoint.trial import try_share
+from workers.checkpoint.restore_check import try_share
 from workers.checkpoint.writer import commit, write_share
 
 pytestmark = pytest.mark.slow

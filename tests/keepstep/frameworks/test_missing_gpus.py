@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.rank.errors import read_error
-from orchestrator.core.spec import JobSpec
+from keepstep.rank.reporting.errors import read_error
+from orchestrator.core.spec.job_spec import JobSpec
 from tests.accelerators.devices import PROGRAMS
 from tests.accelerators.gpu_jobs import GIVEN_TWO, build_driver, ends_of
 from tests.keepstep.warm import Warm
 from tests.workers.make import ended
 from workers.contract.secrets import Secrets
-from workers.policy.verdict import judge
+from workers.policy.diagnosis.verdict import judge
 
 pytestmark = pytest.mark.slow
 

@@ -12,12 +12,13 @@ import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from keepstep.snapshot import saved_arrays
-from keepstep.snapshot.reader import open_snapshot
-from keepstep.snapshot.saved_arrays import Reads, loaded
-from keepstep.snapshot.slots import HEADER
-from keepstep.snapshot.tree import StateUnavailable
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.slots import HEADER
+from keepstep.snapshot.reading.reader import open_snapshot
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state import saved_arrays
+from keepstep.state.saved_arrays import Reads, loaded
+from keepstep.state.tree import StateUnavailable
 from tests.keepstep.frameworks.torch_runs import torch_run
 
 ALONE = RankPosition(0, 1, 0, 1, 0)

@@ -13,7 +13,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.frameworks.plain import Plain
-from keepstep.frameworks.trainers.replay import DataPosition, idle_loaders, private_worker_seeds
+from keepstep.frameworks.pytorch.loaders.replay import DataPosition, idle_loaders, private_worker_seeds
 from keepstep.protocol.rank_config import read_environment
 from keepstep.run import Run
 

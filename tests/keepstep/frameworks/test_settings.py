@@ -15,7 +15,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim import lr_scheduler as lr
 
 from keepstep.frameworks.pytorch.adapter import Torch
-from keepstep.frameworks.pytorch.settings import TorchSettings
+from keepstep.frameworks.pytorch.state.hyperparameters import TorchSettings
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from tests.keepstep.frameworks.torch_runs import torch_run

@@ -9,7 +9,7 @@ import pytest
 from torch.distributed.tensor import Replicate, Shard
 from torch.distributed.tensor._utils import _compute_local_shape_and_global_offset
 
-from keepstep.frameworks.pytorch.sharded import _box
+from keepstep.frameworks.pytorch.state.sharded import _box
 
 
 class Mesh(NamedTuple):

@@ -10,7 +10,7 @@ import torch
 
 from keepstep.frameworks.pytorch.adapter import Torch, load
 from keepstep.protocol.rank_config import read_environment
-from keepstep.snapshot.tree import flatten
+from keepstep.state.tree import flatten
 
 SCHEDULERS = [
     lambda o: torch.optim.lr_scheduler.MultiStepLR(o, [2, 4]),

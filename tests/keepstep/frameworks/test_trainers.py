@@ -10,8 +10,8 @@ import pytest
 
 from keepstep.protocol.notes import notes
 from keepstep.protocol.status_page import StatusPage
-from keepstep.snapshot.slots import pinned_steps
-from orchestrator.core.studies.resume import judge
+from keepstep.snapshot.formats.slots import pinned_steps
+from orchestrator.core.experiments.studies.resume import judge
 from tests.keepstep.client.traces import trace_of
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.local_runs import store_checkpoint

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.frameworks.exposed import STEP_MARK, Event, exposed_share
+from keepstep.frameworks.exposed_communication import STEP_MARK, Event, exposed_share
 from keepstep.protocol.report import StepTimes
 from keepstep.protocol.status_page import StatusPage
 from keepstep.protocol.trial_facts import FACTS_MARK, read_facts

@@ -7,7 +7,7 @@ from types import ModuleType
 
 import pytest
 
-from keepstep.position.memory import MAX_BYTES, memory_of
+from keepstep.dataloading.function_state import MAX_BYTES, memory_of
 
 IMPORTS = "import abc, dataclasses, functools, logging, random, re, sqlite3, numpy, torch\n"
 REMEMBERING = [

@@ -14,8 +14,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from keepstep.data import Batches
 from keepstep.run import Run
-from keepstep.snapshot.slots import holdings, pinned_steps
-from orchestrator.core.studies.resume import pauses
+from keepstep.snapshot.formats.slots import holdings, pinned_steps
+from orchestrator.core.experiments.studies.resume import pauses
 from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
 from tests.keepstep.position.prefetchers import delayed, threaded
 

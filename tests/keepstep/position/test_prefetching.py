@@ -25,7 +25,7 @@ from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
-from keepstep.snapshot.slots import holdings
+from keepstep.snapshot.formats.slots import holdings
 from tests.keepstep.frameworks.torch_runs import torch_run
 from tests.keepstep.position.prefetchers import delayed, moved, threaded
 

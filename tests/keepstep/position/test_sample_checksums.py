@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from keepstep.position.checksums import checksum_of
+from keepstep.dataloading.checksums import checksum_of
 
 
 @pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")

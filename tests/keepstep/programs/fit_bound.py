@@ -12,7 +12,7 @@ import keepstep
 from keepstep.keras import KeepStep
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
-from workers.agent.rank_reports import Window
+from workers.agent.ranks.rank_reports import Window
 
 run = keepstep.start()
 shm = Path(os.environ["KEEPSTEP_SHM"])

@@ -14,10 +14,10 @@ from flax.core import FrozenDict
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from keepstep.frameworks.jax.adapter import Jax
-from keepstep.frameworks.jax.cache import FileCache
-from keepstep.frameworks.jax.group import gpus_of, install_hooks, join
-from keepstep.snapshot.own_state import OwnState
-from keepstep.snapshot.tree import StateError, flatten, unflatten
+from keepstep.frameworks.jax.compilation_cache import FileCache
+from keepstep.frameworks.jax.distributed import gpus_of, install_hooks, join
+from keepstep.state.rank_local import OwnState
+from keepstep.state.tree import StateError, flatten, unflatten
 
 jax.config.update("jax_num_cpu_devices", 4)
 EXPLICIT = jax.make_mesh((2, 2), ("a", "b"))

@@ -14,10 +14,10 @@ import tensorflow as tf
 import keepstep.keras
 import keepstep.run
 from keepstep.data import Batches
-from keepstep.frameworks.tensorflow import keras_input
 from keepstep.frameworks.tensorflow.adapter import TensorFlow
-from keepstep.frameworks.tensorflow.keras_input import FitInput
 from keepstep.frameworks.tensorflow.legacy_keras import PACKAGES
+from keepstep.integrations.keras import fit_input
+from keepstep.integrations.keras.fit_input import FitInput
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
@@ -194,7 +194,7 @@ def test_common_random_orders_warn(seed, monkeypatch):
         mapped = ordered().cache().map(lambda x, y: tf.numpy_function(np.abs, [x], x.dtype), **parallel)
         for dataset in (mapped, interleaved(ordered, **parallel), interleaved(ordered, num_parallel_calls=2).with_options(options)):
             assert "deterministic=False" in risk(dataset) if deterministic is False else not risk(dataset)
-    monkeypatch.setattr(keras_input, "MAX_ARRAY_BYTES", X.nbytes)
+    monkeypatch.setattr(fit_input, "MAX_ARRAY_BYTES", X.nbytes)
     assert not risk(mapped)  # large arrays are not copied
 
 
@@ -229,7 +229,7 @@ def test_data_that_positions_itself_differs(monkeypatch):
 
 
 def test_a_slow_replay_gives_up_and_makes_no_more_updates(monkeypatch):
-    monkeypatch.setattr(keepstep.keras, "REPLAY_LIMIT_S", 0)
+    monkeypatch.setattr("keepstep.integrations.keras.callback.REPLAY_LIMIT_S", 0)
     train("endless", 0, 11)
     assert len(train("endless", 11)[0]) == 4
     assert "gave up" in warnings()

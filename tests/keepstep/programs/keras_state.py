@@ -13,17 +13,17 @@ import tensorflow as tf
 import tf_keras
 
 from keepstep.data import Batches
-from keepstep.frameworks.attributes.tracking import Attributes
 from keepstep.frameworks.tensorflow.adapter import TensorFlow
 from keepstep.frameworks.tensorflow.keras_variables import spread
+from keepstep.integrations.trainers.attribute_tracking import Attributes
 from keepstep.keras import KeepStep
 from keepstep.patches.tensorflow import PROFILER
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.run import Run
-from keepstep.snapshot.slots import holdings
-from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.formats.slots import holdings
+from keepstep.state.tree import StateError
 
 GUIDE = Path(__file__).parents[3] / "docs" / "tutorial/tensorflow.md"
 X = np.random.default_rng(0).random((8, 2), np.float32)

@@ -8,10 +8,10 @@ import torch
 from torch.utils.data import DataLoader
 
 import keepstep
-from keepstep.frameworks.pytorch import profiling as torch_profiling
+from keepstep.frameworks.pytorch.monitoring import profiler as torch_profiling
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.tracing import RESULT, STEPS
+from keepstep.rank.reporting.tracing import RESULT, STEPS
 
 
 class Scheduled(torch.profiler.profile):

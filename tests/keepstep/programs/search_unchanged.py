@@ -71,7 +71,7 @@ def run_trial(trial):
 
 
 if "MAX_FITS" in os.environ:
-    from keepstep.frameworks.tensorflow import keras_automatic
+    from keepstep.integrations.keras import auto_callback
 
-    keras_automatic.MAX_FITS_PER_STAGE = int(os.environ["MAX_FITS"])
+    auto_callback.MAX_FITS_PER_STAGE = int(os.environ["MAX_FITS"])
 print("\nweights=", list(map(run_trial, os.environ["TRIALS"].split())), "\nbatches=", batches, flush=True)

@@ -19,9 +19,9 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import keepstep
-from keepstep.frameworks.arrays import local
-from keepstep.snapshot.draft import Draft
-from keepstep.snapshot.slots import headers, open_slot
+from keepstep.snapshot.formats.slots import headers, open_slot
+from keepstep.snapshot.writing.draft import Draft
+from keepstep.state.arrays import local
 
 STEPS, HOLD_S = 6, 0.05
 how, change, change_at = sys.argv[1], sys.argv[2], int(sys.argv[3])

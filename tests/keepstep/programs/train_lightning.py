@@ -179,7 +179,12 @@ def train():
 if "broken_log" in options:
     importlib.import_module("keepstep.patches.trackers").CSV_HISTORY.needs["ExperimentWriter"] += " renamed"
 if "old_torch" in options:  # as if torch lacked a module that our snapshots need
-    for name in ("keepstep.lightning", "keepstep.frameworks.trainers.lightning_fit", "keepstep.frameworks.trainers.lightning_callbacks"):
+    for name in (
+        "keepstep.lightning",
+        "keepstep.integrations.lightning.callback",
+        "keepstep.integrations.lightning.snapshot_fit",
+        "keepstep.integrations.lightning.builtin_callbacks",
+    ):
         sys.modules.pop(name, None)
     sys.modules["torch.optim.swa_utils"] = None
 for fold in range("skip_fold" in options, 1 + ("folds" in options)):  # noqa: B007

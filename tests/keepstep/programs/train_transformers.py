@@ -102,7 +102,7 @@ class Arguments(TrainingArguments):
 
 
 if "no_import" in options:
-    sys.modules["keepstep.transformers"] = None
+    sys.modules["keepstep.integrations.transformers.callback"] = None
 if "other_version" in options:
     del TrainerState.best_global_step
 if "other_torch" in options:

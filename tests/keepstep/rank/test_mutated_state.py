@@ -14,9 +14,9 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Replicate
 
-from keepstep.frameworks.attributes.tracking import Attributes
-from keepstep.frameworks.pytorch.sharded import node_of
-from keepstep.snapshot.elastic import same
+from keepstep.frameworks.pytorch.state.sharded import node_of
+from keepstep.integrations.trainers.attribute_tracking import Attributes
+from keepstep.state.elastic import same
 from keepstep.verification.sampling import LateSample
 from keepstep.verification.sketch import Kind
 from tests.keepstep.frameworks.torch_runs import torch_run

@@ -6,10 +6,10 @@ import math
 import threading
 from pathlib import Path
 
+from keepstep.common.stopwatch import COMMUNICATION, DATA_WAIT, Stopwatch
 from keepstep.protocol.report import RankPhase, StepTimes
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.stopwatch import COMMUNICATION, DATA_WAIT, Stopwatch
-from workers.agent.rank_reports import WINDOW_S, Window
+from workers.agent.ranks.rank_reports import WINDOW_S, Window
 
 
 def test_each_second_counts_once() -> None:

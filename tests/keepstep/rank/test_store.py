@@ -11,10 +11,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from keepstep.rank import store
-from keepstep.rank.agreement import Agreement
-from keepstep.rank.listening import listen_only_at
-from keepstep.rank.store import RemoteStore, ServedStore
+from keepstep.common.network import store
+from keepstep.common.network.agreement import Agreement
+from keepstep.common.network.listener_guard import listen_only_at
+from keepstep.common.network.store import RemoteStore, ServedStore
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def test_only_the_named_port_of_a_local_job_is_tied_to_loopback(host: str, inter
 
 KNOCK_AT_EACH_ADDRESS = """
 import socket, subprocess, sys
-from keepstep.rank.listening import listen_only_at
+from keepstep.common.network.listener_guard import listen_only_at
 
 addresses = ["10.0.0.1", "203.0.113.1", "fd00::1", "2001:db8::1"]
 subprocess.check_call(["ip", "link", "set", "lo", "up"])

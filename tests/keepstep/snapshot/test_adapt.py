@@ -9,11 +9,11 @@ import pytest
 import torch
 
 from keepstep.frameworks.plain import Plain
-from keepstep.snapshot import elastic
-from keepstep.snapshot.format import SavedTree, allows_elastic
-from keepstep.snapshot.own_state import OwnState
-from keepstep.snapshot.shards import SCATTERED, boxes, sharded
-from keepstep.snapshot.tree import StateError, flatten
+from keepstep.snapshot.formats.checkpoint_format import SavedTree, allows_elastic
+from keepstep.state import elastic
+from keepstep.state.rank_local import OwnState
+from keepstep.state.shards import SCATTERED, boxes, sharded
+from keepstep.state.tree import StateError, flatten
 
 
 def saved(parts: dict[str, Any], random: Any = 0, **more: Any) -> OwnState:

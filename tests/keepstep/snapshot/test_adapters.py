@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import keepstep
-from keepstep.snapshot.slots import unpin
+from keepstep.snapshot.formats.slots import unpin
 from tests.keepstep.local_runs import staged, store_checkpoint
 from tests.keepstep.warm import Warm
 

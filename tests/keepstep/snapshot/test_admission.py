@@ -15,14 +15,14 @@ import pytest
 
 from keepstep.frameworks.plain import Plain
 from keepstep.protocol.notes import leave_note, notes
-from keepstep.protocol.rank_config import RestoreFrom, read_environment
+from keepstep.protocol.rank_config import RankPosition, RestoreFrom, read_environment
 from keepstep.protocol.status_page import StatusPage
 from keepstep.reasons import EventReason
 from keepstep.run import Run
-from keepstep.snapshot import cgroups, room
-from keepstep.snapshot.admission import NoRoomForSnapshots, slots_that_fit
-from keepstep.snapshot.slots import holdings, pinned_steps, slot_path, unpin
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.snapshot.formats.slots import holdings, pinned_steps, slot_path, unpin
+from keepstep.snapshot.writing.admission import NoRoomForSnapshots, slots_that_fit
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.system import cgroups, free_memory
 
 STATE = {"w": np.zeros(100_000)}
 SLOT = 884_736  # bytes of one slot for STATE
@@ -35,8 +35,8 @@ def leave(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Leave:
     """Pretend that the machine has room for this many more slots."""
 
     def left(slots: float) -> None:
-        (tmp_path / "meminfo").write_text(f"MemTotal: 99 kB\nMemAvailable: {int(slots * SLOT * room.MARGIN) // 1024 + 1} kB\n")
-        monkeypatch.setattr(room, "MEMINFO", tmp_path / "meminfo")
+        (tmp_path / "meminfo").write_text(f"MemTotal: 99 kB\nMemAvailable: {int(slots * SLOT * free_memory.MARGIN) // 1024 + 1} kB\n")
+        monkeypatch.setattr(free_memory, "MEMINFO", tmp_path / "meminfo")
 
     return left
 

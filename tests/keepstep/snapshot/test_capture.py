@@ -19,19 +19,20 @@ from hypothesis import strategies as st
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
+from keepstep.diagnostics.snapshot_coverage import Saved
 from keepstep.frameworks.pytorch.adapter import Torch
-from keepstep.frameworks.pytorch.modules import module_state
-from keepstep.frameworks.pytorch.sharded import node_of
-from keepstep.rank.fingerprints import fingerprints
-from keepstep.snapshot.blocks import BLOCK
-from keepstep.snapshot.copying import Copier
-from keepstep.snapshot.frozen import Frozen
-from keepstep.snapshot.layout import LARGE, lay_out
-from keepstep.snapshot.outline import Outline
-from keepstep.snapshot.slots import holdings
-from keepstep.snapshot.tree import StateError, fill, flatten, materialize, scalars_json, spec_of, unflatten
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
-from keepstep.unsaved.saved import Saved
+from keepstep.frameworks.pytorch.state.modules import module_state
+from keepstep.frameworks.pytorch.state.sharded import node_of
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.rank.reporting.fingerprints import fingerprints
+from keepstep.snapshot.formats.blocks import BLOCK
+from keepstep.snapshot.formats.layout import LARGE, lay_out
+from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.transfer.frozen_arrays import Frozen
+from keepstep.snapshot.transfer.host_copy import Copier
+from keepstep.snapshot.writing.outline import Outline
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.tree import StateError, fill, flatten, materialize, scalars_json, spec_of, unflatten
 from tests.keepstep.restored import locate, read_snapshot
 from tests.keepstep.snapshot.random_trees import keys, same, trees
 

@@ -15,21 +15,22 @@ import xxhash
 from safetensors.numpy import load_file
 
 import keepstep
-from keepstep.snapshot.blocks import BLOCK
-from keepstep.snapshot.contents import Contents, Extent
-from keepstep.snapshot.file_index import parse_index
-from keepstep.snapshot.format import FileEntry
-from keepstep.snapshot.slots import Part, holdings
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.checkpoints.contents import Contents, Extent
+from keepstep.snapshot.formats.blocks import BLOCK
+from keepstep.snapshot.formats.checkpoint_format import FileEntry
+from keepstep.snapshot.formats.file_index import parse_index
+from keepstep.snapshot.formats.slots import Part, holdings
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import flip_in_slot, staged, store_checkpoint
 from tests.keepstep.warm import Warm
-from workers.checkpoint import pinned, writer
+from workers.checkpoint import pinned_snapshots, writer
 from workers.checkpoint.archive import archive
 from workers.checkpoint.catalog import catalog, contents_of, inspect, read_manifest, verify
 from workers.checkpoint.damage import corrupt_byte
-from workers.checkpoint.storage import open_folder
 from workers.checkpoint.writer import commit, write_share
+from workers.storage.folders import open_folder
 
 WEIGHTS = np.arange(4 * BLOCK // 8, dtype=np.float64)
 # Release 0.1 wrote it from `train_sharded.py 3 fsdp elastic` on three ranks, which printed this hash of its state.
@@ -78,7 +79,7 @@ def test_a_flipped_bit_in_a_slot_fails_the_write(
     monkeypatch.setattr(writer, "PIECE_BYTES", 0 if parallel else 1 << 30)
     snapshot(shm, 2)
     flip_in_slot(shm, 0, 1, part, at)
-    with pytest.raises(pinned.UnusableSnapshot, match="the snapshot of rank 0 at step 1 does not match its checksum"):
+    with pytest.raises(pinned_snapshots.UnusableSnapshot, match="the snapshot of rank 0 at step 1 does not match its checksum"):
         store_checkpoint(shm, tmp_path, 1, 2)
     assert [held.rank for held in holdings(shm, [0, 1], verify=False)] == [1]
     assert not [ref for ref in catalog(str(tmp_path)) if ref.manifest]

@@ -21,23 +21,24 @@ from typing import Any
 import numpy as np
 import pytest
 
+from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.report import Source
-from keepstep.snapshot.format import FOLDER, folder_name
-from keepstep.snapshot.reader import Restored
-from keepstep.snapshot.slots import read_header, slot_path, unpin
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.snapshot.formats.checkpoint_format import FOLDER, folder_name
+from keepstep.snapshot.formats.slots import read_header, slot_path, unpin
+from keepstep.snapshot.reading.reader import Restored
+from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.peer_nodes import Node, connected, fetch, send_own
 from tests.keepstep.restored import read_snapshot, read_staged
 from tests.workers.make import NOW, group, look, spec
-from workers.checkpoint import pinned
+from workers.checkpoint import pinned_snapshots
 from workers.checkpoint.catalog import stage
 from workers.checkpoint.writer import commit, write_share
 from workers.contract.agent_messages import CheckpointProblem, RestoreOrder
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Outcome
 from workers.coordinator.checkpoint_listing import read_catalog
-from workers.policy.actions import Launch, ReadCatalog, StageCheckpoint
-from workers.policy.group import Decision, Group, Stage
+from workers.policy.model.actions import Launch, ReadCatalog, StageCheckpoint
+from workers.policy.model.group import Decision, Group, Stage
 from workers.policy.restart import decide_group
 
 NODES, PER_NODE = 2, 2
@@ -311,7 +312,7 @@ def save_slowly(shm: Path, storage: Path) -> tuple[int, int]:
 @pytest.mark.slow
 def test_a_save_that_is_killed_at_any_moment_counts_whole_or_not_at_all(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """kill -9 at 20 moments of a save: the last complete state is restored, and the skipped one is reported."""
-    monkeypatch.setattr(pinned, "PIECE_BYTES", 1024)
+    monkeypatch.setattr(pinned_snapshots, "PIECE_BYTES", 1024)
     for rank in (0, 1):
         writer = SnapshotWriter(shm, RankPosition(rank, 2, rank, 2, 3), 0)
         for step in (30, 40):

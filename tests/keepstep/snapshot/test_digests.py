@@ -9,15 +9,16 @@ import pytest
 import torch
 
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.replicas import KEPT_DIGESTS, ReplicaDigest, publish_digest, read_digests
 from keepstep.protocol.verification import SketchFile, SketchHeader, write_sketch
-from keepstep.rank.replica import digest_arrays
-from keepstep.snapshot import fingerprint
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.rank.snapshotting.replica_digests import digest_arrays
+from keepstep.snapshot.transfer import fingerprint
+from keepstep.snapshot.writing.writer import SnapshotWriter
 from keepstep.verification.sketch import Kind, Reading, pack_sample
-from workers.checkpoint.pinned import UnusableSnapshot
+from workers.checkpoint.pinned_snapshots import UnusableSnapshot
 from workers.checkpoint.writer import commit, write_share
-from workers.state.replica_samples import ReplicaSamples
+from workers.replication.replica_samples import ReplicaSamples
 
 
 def test_one_bit_changes_the_digest_of_its_array() -> None:

@@ -16,7 +16,7 @@ from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
 from tests.workers.state.ports import listening
 from workers.checkpoint.catalog import stage
-from workers.state.keeping import Relay
+from workers.replication.resize_shares import Relay
 
 pytestmark = pytest.mark.slow
 

@@ -16,10 +16,11 @@ from safetensors.torch import load_file
 from torch import nn
 
 import keepstep
-from keepstep.snapshot.export import VALUES
-from keepstep.snapshot.shards import ARRAY, SCATTERED, sharded
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.checkpoints.export import VALUES
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.shards import ARRAY, SCATTERED, sharded
+from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.warm import Warm
 from workers.checkpoint.archive import archive

@@ -10,11 +10,12 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.snapshot.blocks import BLOCK, SUM
-from keepstep.snapshot.fingerprint import WORDS, fingerprints
-from keepstep.snapshot.layout import LARGE
-from keepstep.snapshot.slots import HEADER, holdings, open_slot, slot_path
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.blocks import BLOCK, SUM
+from keepstep.snapshot.formats.layout import LARGE
+from keepstep.snapshot.formats.slots import HEADER, holdings, open_slot, slot_path
+from keepstep.snapshot.transfer.fingerprint import WORDS, fingerprints
+from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_snapshot
 
 LAYERS = 6

@@ -15,23 +15,24 @@ import psutil
 import pytest
 
 import keepstep
-from keepstep.snapshot.format import FOLDER, FROZEN, NodeShare
-from keepstep.snapshot.slots import Part, unpin
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.checkpoint_format import FOLDER, FROZEN, NodeShare
+from keepstep.snapshot.formats.slots import Part, unpin
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.tree import StateError
 from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url as s3_url
 from workers.checkpoint.archive import archive
 from workers.checkpoint.catalog import contents_of, discard, files_of, inspect, pin, read_manifest, remove, stage, sweep, verify
 from workers.checkpoint.damage import corrupt_byte
+from workers.checkpoint.external_checkpoints import open_checkpoint
 from workers.checkpoint.frozen_files import SLICES, remove_unneeded
-from workers.checkpoint.imported import open_checkpoint
-from workers.checkpoint.owner import FolderOwner, claim
-from workers.checkpoint.storage import open_folder
-from workers.checkpoint.trial import try_share
+from workers.checkpoint.restore_check import try_share
 from workers.checkpoint.writer import MIN_FROZEN_BYTES, commit, write_share
 from workers.contract.agent_messages import CheckpointProblem
 from workers.contract.messages import CheckpointRecord
+from workers.storage.folders import open_folder
+from workers.storage.owner import FolderOwner, claim
 
 CHANGES = 80_000  # bytes for each rank
 

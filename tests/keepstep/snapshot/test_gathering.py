@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from keepstep.data import Batches
-from keepstep.snapshot.reader import open_copies
-from keepstep.snapshot.slots import Part, copy_path, read_header
+from keepstep.snapshot.formats.slots import Part, copy_path, read_header
+from keepstep.snapshot.reading.reader import open_copies
 from tests.keepstep.peer_nodes import own, recover, send_own, shared, trained
 from tests.keepstep.restored import copied
 from tests.workers.make import group
-from workers.policy.group import Stage
-from workers.state.copies import drop_other_lineups, keep_for, set_aside
+from workers.policy.model.group import Stage
+from workers.replication.copies import drop_other_lineups, keep_for, set_aside
 
 
 @pytest.mark.parametrize("memory", ["sound", "damaged", "empty"])

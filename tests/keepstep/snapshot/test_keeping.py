@@ -14,39 +14,39 @@ from typing import Any
 import numpy as np
 import pytest
 
-from keepstep.frameworks.plain import random_state
+from keepstep.common.progress import PROGRESS
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.protocol.rank_config import RestoreFrom
+from keepstep.protocol.rank_config import RankPosition, RestoreFrom
 from keepstep.protocol.report import RankPhase, Source
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.progress import PROGRESS
-from keepstep.rank.restoring import read_state, resized
-from keepstep.snapshot.own_state import OwnState
-from keepstep.snapshot.reader import open_copies
-from keepstep.snapshot.saved_arrays import Reads, loaded
-from keepstep.snapshot.shards import Box, read_box, sharded
-from keepstep.snapshot.slots import Part, copy_path
-from keepstep.snapshot.tree import StateError, StateUnavailable
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.rank.stages.restore import read_state, resized
+from keepstep.snapshot.formats.slots import Part, copy_path
+from keepstep.snapshot.reading.reader import open_copies
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.parts import random_state
+from keepstep.state.rank_local import OwnState
+from keepstep.state.saved_arrays import Reads, loaded
+from keepstep.state.shards import Box, read_box, sharded
+from keepstep.state.tree import StateError, StateUnavailable
 from tests.keepstep.local_runs import store_checkpoint
 from tests.keepstep.peer_nodes import PER_NODE, Node, connected, recover
 from tests.workers.local_agents import led, led_spec
 from tests.workers.make import GENERATION, NOTHING, group, spec
 from tests.workers.make import rank as rank_report
-from workers.agent.rank_reports import Window
-from workers.agent.watched_rank import WatchedRank
+from workers.agent.ranks.rank_reports import Window
+from workers.agent.ranks.watched_rank import WatchedRank
 from workers.checkpoint.catalog import stage
-from workers.checkpoint.staged import share_of
+from workers.checkpoint.staged_share import share_of
 from workers.checkpoint.writer import commit, write_share
 from workers.contract.agent_messages import CheckpointFound, LaunchOrder, RestoreOrder
-from workers.coordinator.wiring import wired
-from workers.policy.actions import StageCheckpoint
-from workers.policy.group import Stage
-from workers.policy.restoring import _order_for
-from workers.state import keeping
-from workers.state.channel import Channel
-from workers.state.copies import set_aside
-from workers.state.keeping import Relay
+from workers.coordinator.peer_addresses import wired
+from workers.policy.model.actions import StageCheckpoint
+from workers.policy.model.group import Stage
+from workers.policy.recovery.restore_choice import _order_for
+from workers.replication import resize_shares
+from workers.replication.channel import Channel
+from workers.replication.copies import set_aside
+from workers.replication.resize_shares import Relay
 
 WHOLE = np.arange(24 * 65536, dtype=np.int32).reshape(24, -1)  # 6 MiB
 SLACK = 50_000  # bytes of descriptions and headers
@@ -154,7 +154,7 @@ def test_large_arrays_are_compared_where_they_are(shm: Path, received: list[int]
 
 @pytest.mark.parametrize("fault", ["a block does not match its checksum", "the copy of rank 2 is gone", "cannot be reached"])
 def test_a_holder_that_fails_is_not_the_fault_of_the_script(shm: Path, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
-    monkeypatch.setattr(keeping, "UNREACHABLE_S", -1.0)
+    monkeypatch.setattr(resize_shares, "UNREACHABLE_S", -1.0)
     with contextlib.ExitStack() as ports:
         nodes = ports.enter_context(connected(shm, 3))
         train(nodes, 3)

@@ -13,12 +13,11 @@ import pytest
 
 from keepstep.frameworks.plain import Plain
 from keepstep.protocol.rank_config import read_environment
-from keepstep.protocol.round_files import RoundFiles
+from keepstep.protocol.round_files import RoundFiles, Verdict
 from keepstep.protocol.status_page import StatusPage
+from keepstep.rank.stages.handover import Handover
 from keepstep.run import Run
-from keepstep.snapshot.slot_rule import Verdict
-from keepstep.snapshot.slots import holdings, pinned_steps, unpin
-from keepstep.stages.handover import Handover
+from keepstep.snapshot.formats.slots import holdings, pinned_steps, unpin
 
 
 class Rank:
@@ -108,8 +107,8 @@ def test_the_last_step_takes_the_safe_one_s_slot_only_once_all_ranks_have_a_newe
 def test_the_final_state_replaces_a_step_whose_round_never_ends(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
     rank.train_to(3, safe=True)
     assert rank.train_to(14, safe=False) == [3, 4, 10]
-    monkeypatch.setattr("keepstep.snapshot.writer.ROUND_WAIT_S", 0.0)
-    monkeypatch.setattr("keepstep.snapshot.writer.HELD_WAIT_S", 0.0)
+    monkeypatch.setattr("keepstep.snapshot.writing.writer.ROUND_WAIT_S", 0.0)
+    monkeypatch.setattr("keepstep.snapshot.writing.writer.HELD_WAIT_S", 0.0)
     rank.run._session.finish()
     assert rank.steps() == [3, 10, 14]
 

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from keepstep.protocol.report import Source
-from keepstep.snapshot import cgroups, room
-from keepstep.snapshot.slots import Part, copy_path
+from keepstep.snapshot.formats.slots import Part, copy_path
+from keepstep.system import cgroups, free_memory
 from tests.keepstep.peer_nodes import PER_NODE, Node, own, recover, send_own, shared, trained
-from workers.state.copies import copies, keep_for
+from workers.replication.copies import copies, keep_for
 
 
 @pytest.fixture(params=["verified at the stop", "verified after the launch"])
@@ -111,14 +111,14 @@ def test_a_restart_keeps_only_the_copies_of_its_step_and_the_one_before(shm: Pat
 
 
 def test_room_is_what_folder_machine_and_control_groups_leave(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert 0 < room.free_bytes(shm) <= shutil.disk_usage(shm).free
+    assert 0 < free_memory.free_bytes(shm) <= shutil.disk_usage(shm).free
     for folder in (tmp_path, tmp_path / "memory"):  # where version 2 and version 1 have the root of a container
         folder.mkdir(exist_ok=True)
         (folder / "memory.max").write_text("9000\n")
         (folder / "memory.current").write_text("4000\n")
     monkeypatch.setattr(cgroups, "ROOT", tmp_path)
-    assert room.free_bytes(shm) == 5000
+    assert free_memory.free_bytes(shm) == 5000
     for folder in (tmp_path, tmp_path / "memory"):
         (folder / "memory.stat").write_text("anon 3000\ninactive_file 700\nactive_file 600\n")
-    assert room.free_bytes(shm) == 5700
-    assert room.cgroup_percent() == 30
+    assert free_memory.free_bytes(shm) == 5700
+    assert free_memory.cgroup_percent() == 30

@@ -12,11 +12,12 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.frameworks.plain import random_state
-from keepstep.snapshot.slots import Part
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.slots import Part
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.parts import random_state
 from tests.keepstep.local_runs import flip_in_slot
-from workers.agent import restore_tester
+from workers.agent.state import restore_tester
 from workers.checkpoint.catalog import remove
 from workers.checkpoint.damage import corrupt_byte
 from workers.checkpoint.writer import commit, write_share

@@ -7,21 +7,22 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from keepstep.protocol.rank_config import RankPosition
 from keepstep.protocol.verification import DELIVERED_SLOT, SketchFile, SketchHeader, read_sketch, write_sketch
-from keepstep.snapshot.format import folder_name
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.snapshot.formats.checkpoint_format import folder_name
+from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_staged
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.make import spec
 from workers.checkpoint.archive import archive
 from workers.checkpoint.catalog import catalog, pin, remove, stage, unpin, verify
 from workers.checkpoint.damage import corrupt_byte
-from workers.checkpoint.owner import Fenced, FolderOwner, claim
 from workers.checkpoint.sketches import deliver_sketches, store_sketches
-from workers.checkpoint.storage import open_folder
 from workers.checkpoint.verification_files import remove_bases
 from workers.checkpoint.writer import commit, write_share
 from workers.coordinator.checkpoint_listing import read_catalog
+from workers.storage.folders import open_folder
+from workers.storage.owner import Fenced, FolderOwner, claim
 
 pytestmark = pytest.mark.slow
 

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keepstep.snapshot.shards import Box, boxes, join_shards, plan_copies, sharded, whole
-from keepstep.snapshot.tree import StateError
+from keepstep.state.shards import Box, boxes, join_shards, plan_copies, sharded, whole
+from keepstep.state.tree import StateError
 
 
 def chunks(length: int, parts: int) -> list[tuple[int, int]]:

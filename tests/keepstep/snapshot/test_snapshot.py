@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 import torch
 
-from keepstep.snapshot.copying import Copier
-from keepstep.snapshot.slots import (
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.slots import (
     AT_PINNED,
     AT_STATE,
     HEADER,
@@ -27,8 +27,9 @@ from keepstep.snapshot.slots import (
     slot_path,
     unpin,
 )
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.snapshot.transfer.host_copy import Copier
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.tree import StateError
 from tests.keepstep.restored import read_snapshot
 
 

@@ -11,11 +11,12 @@ import fsspec
 import numpy as np
 import pytest
 
-from keepstep.snapshot import room
-from keepstep.snapshot.format import FOLDER
-from keepstep.snapshot.slots import holdings
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.checkpoint_format import FOLDER
+from keepstep.snapshot.formats.slots import holdings
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.tree import StateError
+from keepstep.system import free_memory
 from tests.keepstep.restored import read_staged
 from workers.checkpoint import catalog as catalogue
 from workers.checkpoint.catalog import catalog, remove, stage, sweep, unstage, verify
@@ -268,7 +269,7 @@ def test_no_room_to_stage(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
     """Free space in the folder is irrelevant if the machine has no memory to back it."""
     url = save(shm, str(tmp_path), 100)
     (tmp_path / "meminfo").write_text("MemTotal: 99 kB\nMemAvailable: 0 kB\n")
-    monkeypatch.setattr(room, "MEMINFO", tmp_path / "meminfo")
+    monkeypatch.setattr(free_memory, "MEMINFO", tmp_path / "meminfo")
     problem = stage(url, shm / "node0", "staged", [0, 1], WORLD)
     assert problem is not None
     assert problem.why is Unfit.NO_ROOM

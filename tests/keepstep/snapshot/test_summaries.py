@@ -11,18 +11,19 @@ from typing import Any
 import numpy as np
 import pytest
 
-from keepstep.rank.restoring import resized
-from keepstep.snapshot import reader
-from keepstep.snapshot.own_state import OwnState
-from keepstep.snapshot.pieces import DESCRIPTION, SUMMARY, Elsewhere
-from keepstep.snapshot.saved_arrays import Reads, loaded
-from keepstep.snapshot.shards import SCATTERED, SHARDED, Box, read_box, sharded, whole
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
-from keepstep.stages.keys import StageKey
-from keepstep.stages.saved import SavedStage, pack
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.rank.stages.restore import resized
+from keepstep.snapshot.reading import reader
+from keepstep.snapshot.reading.remote_shards import DESCRIPTION, SUMMARY, Elsewhere
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.rank_local import OwnState
+from keepstep.state.saved_arrays import Reads, loaded
+from keepstep.state.saved_stages import SavedStage, pack
+from keepstep.state.shards import SCATTERED, SHARDED, Box, read_box, sharded, whole
+from keepstep.state.stage_keys import StageKey
+from keepstep.state.tree import StateError
 from tests.workers.state.ports import listening
-from workers.state.keeping import Relay
+from workers.replication.resize_shares import Relay
 
 WHOLE = np.arange(96 * 6, dtype=np.int32).reshape(96, 6)
 OLD, ODD = 24, 17

@@ -13,8 +13,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keepstep.snapshot.layout import lay_out, partition
-from keepstep.snapshot.tree import StateError, flatten, materialize, spec_of, unflatten
+from keepstep.snapshot.formats.layout import lay_out, partition
+from keepstep.state.tree import StateError, flatten, materialize, spec_of, unflatten
 from tests.keepstep.restored import locate
 from tests.keepstep.snapshot.random_trees import same, trees
 

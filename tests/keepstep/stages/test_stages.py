@@ -14,16 +14,16 @@ import numpy as np
 import pytest
 import torch
 
+from keepstep.common.script_loops import read_surroundings
+from keepstep.common.user_code import Call
 from keepstep.frameworks.plain import Plain
 from keepstep.frameworks.pytorch.adapter import Torch
 from keepstep.protocol.notes import notes
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.loops import read_surroundings
-from keepstep.rank.user_code import Call
 from keepstep.run import Run
-from keepstep.snapshot.tree import StateError
-from keepstep.stages.keys import StageKey, find_stage, stable_words
+from keepstep.state.stage_keys import StageKey, find_stage, stable_words
+from keepstep.state.tree import StateError
 from tests.keepstep.frameworks.exact_resume import step_lines
 from tests.keepstep.local_runs import note_texts, store_checkpoint
 from tests.keepstep.warm import Warm

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from keepstep.protocol.verification import read_sketches
-from keepstep.snapshot.slots import headers, pin, unpin
+from keepstep.snapshot.formats.slots import headers, pin, unpin
 from keepstep.verification.selection import select_from_state
 from tests.keepstep.local_runs import assert_verified, note_texts, plain_run, read_verifications
 
@@ -70,7 +70,7 @@ def test_a_stop_waits_for_the_held_slot_or_warns(shm: Path, monkeypatch: pytest.
     if is_released:
         threading.Timer(0.1, unpin, (shm, [0], 9)).start()
     else:
-        monkeypatch.setattr("keepstep.snapshot.writer.HELD_WAIT_S", 0.0)
+        monkeypatch.setattr("keepstep.snapshot.writing.writer.HELD_WAIT_S", 0.0)
     run._session.stop.requested = run._session.stop.seen = True
     run._session.finish()
     assert max(header.step for *_, header in headers(shm, [0])) == (12 if is_released else 10)
@@ -95,7 +95,7 @@ def test_the_final_state_gets_a_slot_whatever_is_pinned(
     if released:
         threading.Timer(0.1, unpin, (shm, [0], released)).start()
     else:
-        monkeypatch.setattr("keepstep.snapshot.writer.HELD_WAIT_S", 0.0)
+        monkeypatch.setattr("keepstep.snapshot.writing.writer.HELD_WAIT_S", 0.0)
     run._session.finish()
     assert sorted(header.step for *_, header in headers(shm, [0]) if header.complete) == expected
     assert "is not saved" not in note_texts(shm, "SnapshotsDegraded")

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from api.cli.commands import server
-from orchestrator.adapters.ray import cluster_record, cluster_starter, embedded_cluster, session
+from orchestrator.adapters.ray import session
+from orchestrator.adapters.ray.cluster import cluster_record, cluster_starter, embedded_cluster
 from orchestrator.errors import Unavailable
 
 IDLE, BURNING = (0.1, 0.1, 0.1), (900.0, 900.0, 900.0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.adapters.ray.monitors import common_offset
+from orchestrator.adapters.ray.driver.monitors import common_offset
 from workers.health.admission import proven_offset
 
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from orchestrator.adapters.ray.node_drain import NodeDrain
+from orchestrator.adapters.ray.cluster.node_drain import NodeDrain
 
 
 @pytest.mark.slow

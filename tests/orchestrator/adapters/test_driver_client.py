@@ -11,15 +11,15 @@ from typing import ClassVar
 
 import pytest
 
-from orchestrator.adapters.ray import driver_client
 from orchestrator.adapters.ray.connection import RayCluster, connected
-from orchestrator.adapters.ray.driver_requests import ListNodesRequest, ObserveGroupsRequest
+from orchestrator.adapters.ray.driver import client
+from orchestrator.adapters.ray.driver.requests import ListNodesRequest, ObserveGroupsRequest
 from orchestrator.errors import Unavailable
 
 PROGRAM = """
 import sys, time
 from multiprocessing.connection import Connection
-from orchestrator.adapters.ray.driver_requests import ListNodesRequest
+from orchestrator.adapters.ray.driver.requests import ListNodesRequest
 server = Connection(int(sys.argv[1]))
 server.recv()
 server.send((0, True, None))
@@ -46,9 +46,9 @@ class Here:
 
 @pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RayCluster]:
-    monkeypatch.setattr(driver_client, "PROGRAM", ["-c", PROGRAM])
-    monkeypatch.setattr(driver_client, "STUCK_S", 1.0)
-    monkeypatch.setattr(driver_client, "SEND_S", 1)
+    monkeypatch.setattr(client, "PROGRAM", ["-c", PROGRAM])
+    monkeypatch.setattr(client, "STUCK_S", 1.0)
+    monkeypatch.setattr(client, "SEND_S", 1)
     monkeypatch.setattr(ObserveGroupsRequest, "limit_s", 0.5)
     with connected(Here(), "test", tmp_path / "said", threading.Event()) as cluster:
         yield cluster
@@ -75,10 +75,10 @@ def test_a_stuck_driver_is_replaced(cluster: RayCluster, keys: int) -> None:
 
 @pytest.mark.parametrize("limits", [["MAX_RSS_BYTES"], ["MIN_LIFE_S"], ["MAX_RSS_BYTES", "MIN_LIFE_S"]])
 def test_a_driver_must_go_if_it_is_both_large_and_old(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limits: list[str]) -> None:
-    monkeypatch.setattr(driver_client, "PROGRAM", ["-c", PROGRAM])
+    monkeypatch.setattr(client, "PROGRAM", ["-c", PROGRAM])
     for name in limits:
-        monkeypatch.setattr(driver_client, name, 0)
-    driver = driver_client.Driver(driver_client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
+        monkeypatch.setattr(client, name, 0)
+    driver = client.Driver(client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
     problem = driver.problem
     driver.end()
     assert (problem is not None) == (len(limits) == 2)
@@ -87,7 +87,7 @@ def test_a_driver_must_go_if_it_is_both_large_and_old(tmp_path: Path, monkeypatc
 DEAF_TO_OTHERS = """
 import sys
 from multiprocessing.connection import Connection
-from orchestrator.adapters.ray.driver_requests import ListNodesRequest
+from orchestrator.adapters.ray.driver.requests import ListNodesRequest
 server = Connection(int(sys.argv[1]))
 server.recv()
 server.send((0, True, None))
@@ -98,10 +98,10 @@ while call := server.recv():
 
 
 def test_an_answer_that_comes_just_when_silence_is_noted_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(driver_client, "PROGRAM", ["-c", DEAF_TO_OTHERS])
-    monkeypatch.setattr(driver_client, "STUCK_S", 0.0)
+    monkeypatch.setattr(client, "PROGRAM", ["-c", DEAF_TO_OTHERS])
+    monkeypatch.setattr(client, "STUCK_S", 0.0)
     monkeypatch.setattr(ObserveGroupsRequest, "limit_s", 0.1)
-    driver = driver_client.Driver(driver_client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
+    driver = client.Driver(client.ClusterAddress("here:1", {}, "test"), tmp_path / "said", lambda: None, lambda: None)
 
     def now() -> float:
         moment = time.monotonic()
@@ -110,7 +110,7 @@ def test_an_answer_that_comes_just_when_silence_is_noted_ends_it(tmp_path: Path,
 
     try:
         with monkeypatch.context() as noting:
-            noting.setattr(driver_client, "time", SimpleNamespace(monotonic=now))
+            noting.setattr(client, "time", SimpleNamespace(monotonic=now))
             with pytest.raises(Unavailable, match="does not respond"):
                 driver.call(ObserveGroupsRequest([], None))
         assert driver.problem is None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.adapters.ray.local_gpus import CUDA, HIP, ROCR, gpus_of_node, shortage, usable_gpus
+from orchestrator.adapters.ray.cluster.local_gpus import CUDA, HIP, ROCR, gpus_of_node, shortage, usable_gpus
 
 
 @pytest.mark.parametrize(

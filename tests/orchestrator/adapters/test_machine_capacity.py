@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from keepstep.client.errors import SettingsError
-from keepstep.snapshot import cgroups
-from orchestrator.adapters.ray.capacity import usable_cpus, usable_memory
-from orchestrator.adapters.ray.network_node import Machine
+from keepstep.system import cgroups
+from orchestrator.adapters.ray.cluster.capacity import usable_cpus, usable_memory
+from orchestrator.adapters.ray.cluster.network_node import Machine
 from orchestrator.core.nodes.names import name_of_raylet
 from workers.system.node_tasks import cleanup_site, find_successors
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.ray import network_node
+from orchestrator.adapters.ray.cluster import network_node
+from orchestrator.adapters.ray.cluster.session_folder import MAX_DEAD_BYTES, MAX_DEAD_FILES, MAX_LOG_BYTES, SessionFolder, logs_to_remove
 from orchestrator.adapters.ray.session import LONG_RUN_SETTINGS
-from orchestrator.adapters.ray.session_folder import MAX_DEAD_BYTES, MAX_DEAD_FILES, MAX_LOG_BYTES, SessionFolder, logs_to_remove
 
 
 @pytest.mark.parametrize(

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.adapters.ray.monitors import NAME_SHARED, Watched, pass_on_faults, report_machine
+from orchestrator.adapters.ray.driver.monitors import NAME_SHARED, Watched, pass_on_faults, report_machine
 from tests.orchestrator.nodes.fleet import FAILED, PASSED, UNKNOWN
 from workers.contract.health import GpuUsage, HealthReport, Usage
-from workers.health.files import load_config
-from workers.health.memory import Memory, dump, load
-from workers.health.merging import add_conditions, merge_checks, merge_usage
+from workers.health.config_files import load_config
+from workers.health.machine_reports import add_conditions, merge_checks, merge_usage
 from workers.health.monitor import conditions_in
+from workers.health.monitor_state import Memory, dump, load
 from workers.health.tracking import Onset, State
 
 RULES = load_config().rules

@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from orchestrator.adapters.ray import sweeps
-from orchestrator.adapters.ray.sweeps import Sweeps
+from orchestrator.adapters.ray.driver import cleanup
+from orchestrator.adapters.ray.driver.cleanup import Sweeps
 
 
 class Tasks:
@@ -37,7 +37,7 @@ def tasks() -> Tasks:
 
 @pytest.fixture
 def machines(tasks: Tasks, monkeypatch: pytest.MonkeyPatch) -> Sweeps:
-    monkeypatch.setattr(sweeps, "POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(cleanup, "POLL_INTERVAL_S", 0.001)
     return Sweeps(tasks.begin, tasks.result)
 
 
@@ -62,13 +62,13 @@ def test_a_late_result_counts_for_the_next_request(tasks: Tasks, machines: Sweep
 
 
 def test_a_task_takes_no_more_groups_than_it_can_end_soon(tasks: Tasks, machines: Sweeps) -> None:
-    keys = [f"{number}.1" for number in range(2 * sweeps.BATCH + 1)]
+    keys = [f"{number}.1" for number in range(2 * cleanup.BATCH + 1)]
     for key in keys:
         machines.sweep(key, ["m"], 0.0)
     tasks.ready.set()
     with ThreadPoolExecutor(len(keys)) as pool:
         assert all(found == ({}, []) for found in pool.map(lambda key: machines.sweep(key, ["m"], 20.0), keys))
-    assert [len(batch) for _, batch in tasks.begun] == [1, sweeps.BATCH, sweeps.BATCH]
+    assert [len(batch) for _, batch in tasks.begun] == [1, cleanup.BATCH, cleanup.BATCH]
     assert [key for _, batch in tasks.begun for key in batch] == keys
 
 
@@ -90,7 +90,7 @@ def test_a_failed_task_is_reported_once_and_then_restarted(tasks: Tasks, machine
 
 
 def test_the_oldest_uncollected_results_are_forgotten(tasks: Tasks, machines: Sweeps, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sweeps, "KEPT_RESULTS", 1)
+    monkeypatch.setattr(cleanup, "KEPT_RESULTS", 1)
     for key in ("a.1", "b.1", "c.1"):
         machines.sweep(key, ["m"], 0.0)
     tasks.ready.set()

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.ray.idle_workers import ALERT_S, REFILL_DELAY_S, WORKER_START_S, Refill, may_rest, refill, skip_delay
+from orchestrator.adapters.ray.driver.idle_workers import ALERT_S, REFILL_DELAY_S, WORKER_START_S, Refill, may_rest, refill, skip_delay
 from orchestrator.settings import load
 from workers.contract.health import WarmPolicy
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import psutil
 import pytest
 
-from orchestrator.adapters.ray import worker_template
+from orchestrator.adapters.ray.cluster import worker_template
 
 WORKER = """
 import os, sys, worker_template

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.absence import Absence, Missing
-from orchestrator.core.model import Attempt, Job
-from orchestrator.core.states import AttemptState as A
-from orchestrator.core.states import JobState as S
+from orchestrator.core.model.absence import Absence, Missing
+from orchestrator.core.model.entities import Attempt, Job
+from orchestrator.core.model.states import AttemptState as A
+from orchestrator.core.model.states import JobState as S
 from tests.orchestrator.decisions import CANCEL, REMOVE, look, running, short
 from tests.orchestrator.make import NOW, SILENT, UNKNOWN, absent, attempt, job, seen
 from workers.contract.messages import Outcome

@@ -6,11 +6,11 @@ from dataclasses import astuple, replace
 
 import pytest
 
-from keepstep.client.losses import loss_text
-from orchestrator.core.at_risk import at_risk
-from orchestrator.core.lifecycle import decide_job
-from orchestrator.core.pace import Behind, Pace, Progress
-from orchestrator.core.states import JobState
+from keepstep.common.formatting.failure_cost import loss_text
+from orchestrator.core.insights.work_at_risk import at_risk
+from orchestrator.core.lifecycle.transitions import decide_job
+from orchestrator.core.model.pace import Behind, Pace, Progress
+from orchestrator.core.model.states import JobState
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, seen
 from tests.workers.make import rank
 from workers.contract.messages import SafeSteps

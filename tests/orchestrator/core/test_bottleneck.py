@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import StepTimes
-from orchestrator.core.bottleneck import find_bottleneck
-from orchestrator.core.ledger.periods import Meter
+from orchestrator.core.insights.bottleneck import find_bottleneck
+from orchestrator.core.model.periods import Meter
 from tests.orchestrator import make
 from tests.orchestrator.bottlenecks import bottleneck_for
 from workers.contract.messages import RankReport, RankState

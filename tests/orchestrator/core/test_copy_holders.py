@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from orchestrator.core.actions import GrantNodes, JobStep
-from orchestrator.core.at_risk import at_risk, describe_copy
-from orchestrator.core.copy_holders import MOST_COPIES, MOST_SEARCHES
-from orchestrator.core.model import Node, NodeState, Wish, World
-from orchestrator.core.pace import Behind, Pace
+from orchestrator.core.insights.work_at_risk import at_risk, describe_copy
+from orchestrator.core.model.entities import Node, NodeState, Wish, World
+from orchestrator.core.model.pace import Behind, Pace
+from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.core.placement.copy_holders import MOST_COPIES, MOST_SEARCHES
 from orchestrator.core.plan import plan
-from orchestrator.core.states import AttemptState, Desired, JobState
 from tests.orchestrator.decisions import running
 from tests.orchestrator.make import NOW, ROOTS, SILENT, attempt, job, node, seen, spec
 from workers.contract.messages import GroupPhase, NodePlace, NodeReport

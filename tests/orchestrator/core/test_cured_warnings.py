@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.core.job_warnings import of_job
-from orchestrator.core.model import Event
-from orchestrator.core.states import JobState
+from orchestrator.core.insights.job_warnings import of_job
+from orchestrator.core.model.entities import Event
+from orchestrator.core.model.states import JobState
 from tests.orchestrator.make import job
 from workers.contract.protection import ProtectionState, Rollback
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from orchestrator.core.actions import JobStep
-from orchestrator.core.digests import plan_digests
-from orchestrator.core.model import Backlog, Event, Lag, Tier
+from orchestrator.core.model.entities import Backlog, Event, Lag, Tier
 from orchestrator.core.nodes.records import NodeEvent
-from orchestrator.core.notices import Notice, about_job, about_nodes
-from orchestrator.core.targets import Health, Result
+from orchestrator.core.notifications.digests import plan_digests
+from orchestrator.core.notifications.messages import Notice, about_job, about_nodes
+from orchestrator.core.notifications.receivers import Health, Result
 from tests.orchestrator.decisions import running
 
 

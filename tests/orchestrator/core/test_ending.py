@@ -8,20 +8,20 @@ from typing import Any
 import pytest
 
 from orchestrator.core.actions import EndGroup
-from orchestrator.core.claims import SnapshotSite, Turn
-from orchestrator.core.kept_snapshots import tend_snapshots
-from orchestrator.core.lifecycle import END_MARGIN_S, NEVER_ANSWERED_S
-from orchestrator.core.model import World
-from orchestrator.core.scheduling.requests import holder
-from orchestrator.core.scheduling.turns import BREAK_S, EXCUSED_S, has_overstayed
-from orchestrator.core.states import AttemptState as A
-from orchestrator.core.states import Desired
-from orchestrator.core.states import JobState as S
-from orchestrator.core.without_group import waiting_since
+from orchestrator.core.lifecycle.inactive_jobs import waiting_since
+from orchestrator.core.lifecycle.kept_snapshots import tend_snapshots
+from orchestrator.core.lifecycle.preemptibility import BREAK_S, EXCUSED_S, has_overstayed
+from orchestrator.core.lifecycle.transitions import END_MARGIN_S, NEVER_ANSWERED_S
+from orchestrator.core.model.claims import SnapshotSite, Turn
+from orchestrator.core.model.entities import World
+from orchestrator.core.model.states import AttemptState as A
+from orchestrator.core.model.states import Desired
+from orchestrator.core.model.states import JobState as S
+from orchestrator.core.placement.requests import holder
 from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, SILENT, attempt, job, seen, spec
 from workers.contract.messages import Origin, Outcome, RankReport, RankState
-from workers.policy.final_checkpoint import FINAL_SAVE_S
+from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
 
 
 @pytest.mark.parametrize(

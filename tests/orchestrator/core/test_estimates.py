@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.cost_forecast import Allowance, estimate_stop_time, forecast_cost
-from orchestrator.core.cost_limits import CostLimit, Spending
-from orchestrator.core.estimates import estimated_end, estimated_start
-from orchestrator.core.model import Job, Wish, World
-from orchestrator.core.pace import HALF_LIFE_S, Pace
+from orchestrator.core.ledger.cost_forecast import Allowance, estimate_stop_time, forecast_cost
+from orchestrator.core.model.cost_limits import CostLimit, Spending
+from orchestrator.core.model.entities import Job, Wish, World
+from orchestrator.core.model.pace import HALF_LIFE_S, Pace
+from orchestrator.core.model.projects import Project
+from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.placement.estimates import estimated_end, estimated_start
 from orchestrator.core.plan import plan
-from orchestrator.core.projects import Project
-from orchestrator.core.states import Desired, JobState
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
 from workers.contract.messages import NodePlace
 from workers.contract.timesheet import Bucket, Timesheet

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.failure_advice import advise_after_failure
-from orchestrator.core.states import JobState
+from orchestrator.core.insights.failure_advice import advise_after_failure
+from orchestrator.core.model.states import JobState
 from tests.orchestrator.make import job, spec
 from workers.contract.messages import Failure, FailureClass
 

@@ -7,8 +7,8 @@ from itertools import pairwise
 
 import pytest
 
-from orchestrator.core.gpu_use import SAMPLE_S, assign_jobs, history_slot, is_gap
-from orchestrator.core.model import World
+from orchestrator.core.insights.gpu_use import SAMPLE_S, assign_jobs, history_slot, is_gap
+from orchestrator.core.model.entities import World
 from tests.orchestrator.make import NOW, attempt, node
 from workers.contract.health import GpuUsage, Usage
 from workers.contract.messages import RankReport, RankState

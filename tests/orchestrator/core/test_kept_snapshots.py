@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.absence import Missing
 from orchestrator.core.actions import JobStep, RemoveGroup
-from orchestrator.core.claims import SnapshotSite, Turn
-from orchestrator.core.kept_snapshots import KEEP_S, tend_snapshots
-from orchestrator.core.model import Job, Node, World
-from orchestrator.core.pace import Pace, Progress
+from orchestrator.core.lifecycle.kept_snapshots import KEEP_S, tend_snapshots
+from orchestrator.core.model.absence import Missing
+from orchestrator.core.model.claims import SnapshotSite, Turn
+from orchestrator.core.model.entities import Job, Node, World
+from orchestrator.core.model.pace import Pace, Progress
+from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.core.placement.snapshot_affinity import REJOIN_S
 from orchestrator.core.plan import plan
-from orchestrator.core.scheduling.returning import REJOIN_S
-from orchestrator.core.states import AttemptState, Desired, JobState
 from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, node, spec
 from workers.contract.messages import Outcome
 

@@ -8,18 +8,18 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import Source
-from orchestrator.core.absence import Absence, Missing
 from orchestrator.core.actions import CreateGroup, ReviseGroup
-from orchestrator.core.claims import Turn
-from orchestrator.core.group_spec import group_spec
-from orchestrator.core.lifecycle import START_MARGIN_S, decide_job, taken_down
-from orchestrator.core.lost_attempts import budgets
-from orchestrator.core.model import Attempt, GroupView, Job
-from orchestrator.core.scheduling.answers import Placement
-from orchestrator.core.states import AttemptState as A
-from orchestrator.core.states import Desired
-from orchestrator.core.states import JobState as S
-from orchestrator.core.without_group import place
+from orchestrator.core.lifecycle.group_spec import group_spec
+from orchestrator.core.lifecycle.inactive_jobs import place
+from orchestrator.core.lifecycle.lost_attempts import budgets
+from orchestrator.core.lifecycle.transitions import START_MARGIN_S, decide_job, taken_down
+from orchestrator.core.model.absence import Absence, Missing
+from orchestrator.core.model.claims import Turn
+from orchestrator.core.model.entities import Attempt, GroupView, Job
+from orchestrator.core.model.states import AttemptState as A
+from orchestrator.core.model.states import Desired
+from orchestrator.core.model.states import JobState as S
+from orchestrator.core.scheduling.outcomes import Placement
 from tests.orchestrator.decisions import CANCEL, END, END_TO_RESUME, GONE, HALFWAY, REMOVE, SUSPEND, ended, look, running, short
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, SILENT, UNKNOWN, attempt, job, seen, spec
 from workers.contract.group_spec import Success

@@ -8,13 +8,13 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.lifecycle import decide_job
-from orchestrator.core.missing_files import explained
-from orchestrator.core.model import GroupView, Presence
-from orchestrator.core.states import JobState
+from orchestrator.core.insights.missing_files import explained
+from orchestrator.core.lifecycle.transitions import decide_job
+from orchestrator.core.model.entities import GroupView, Presence
+from orchestrator.core.model.states import JobState
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, report, spec
 from workers.contract.messages import FailureClass, GroupPhase, GroupReport, Incident, Outcome
-from workers.policy.group import KEPT_INCIDENTS
+from workers.policy.model.group import KEPT_INCIDENTS
 
 LEFT_OUT = {
     "train.bin": ".gitignore line 3 (*.bin)",

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.missing_script import MissingScript, explain_missing, find_script
-from orchestrator.core.spec import JobSpec
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.submission.missing_script import MissingScript, explain_missing, find_script
 from tests.orchestrator import make
 
 FILES = ["train.py", "run.sh", "old/train.py", "my code/", "my code/evaluate.py", "app/__main__.py", "tools.zip"]

@@ -9,16 +9,16 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from orchestrator.core.estimates import estimated_start
-from orchestrator.core.model import Job, Node, Wish, World
-from orchestrator.core.node_labels import RAY_GPU_TYPE, names_gpu
+from orchestrator.core.model.entities import Job, Node, Wish, World
+from orchestrator.core.model.node_labels import RAY_GPU_TYPE, names_gpu
+from orchestrator.core.model.states import JobState
+from orchestrator.core.placement.estimates import estimated_start
+from orchestrator.core.placement.node_capacity import rooms
+from orchestrator.core.placement.queue import decide_queue
 from orchestrator.core.plan import plan
-from orchestrator.core.scheduling.answers import Placement
-from orchestrator.core.scheduling.queue import decide_queue
-from orchestrator.core.scheduling.rooms import rooms
-from orchestrator.core.spec import JobSpec, dump
-from orchestrator.core.spec_errors import problems
-from orchestrator.core.states import JobState
+from orchestrator.core.scheduling.outcomes import Placement
+from orchestrator.core.spec.errors import problems
+from orchestrator.core.spec.job_spec import JobSpec, dump
 from tests.orchestrator.decisions import answers_on
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
 from workers.contract.messages import NodePlace

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from orchestrator.core.actions import JobStep
-from orchestrator.core.decision import JobDecision
-from orchestrator.core.model import Event, World
-from orchestrator.core.notices import Notice, NoticeEvent, about_job
-from orchestrator.core.pauses import watch_pause
+from orchestrator.core.lifecycle.decision import JobDecision
+from orchestrator.core.lifecycle.pauses import watch_pause
+from orchestrator.core.model.entities import Event, World
+from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.notifications.messages import Notice, NoticeEvent, about_job
+from orchestrator.core.notifications.receivers import Health, Result, Target, url_problem
 from orchestrator.core.plan import plan
-from orchestrator.core.states import Desired, JobState
-from orchestrator.core.targets import Health, Result, Target, url_problem
 from tests.orchestrator.decisions import running
 from tests.orchestrator.make import NOW, ROOTS, attempt, node, seen
 from tests.orchestrator.store.values import incident

@@ -10,9 +10,9 @@ import pytest
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.report import StepTimes
 from orchestrator.core.actions import JobStep
-from orchestrator.core.job_warnings import of_job
-from orchestrator.core.notices import about_job
-from orchestrator.core.report_validation import EVENT_REASONS
+from orchestrator.core.insights.job_warnings import of_job
+from orchestrator.core.lifecycle.report_validation import EVENT_REASONS
+from orchestrator.core.notifications.messages import about_job
 from tests.orchestrator.decisions import look, running
 from tests.orchestrator.make import NOW, attempt, seen, spec
 from workers.contract.messages import RankReport, RankState, SafeSteps, SaveProgress

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from orchestrator.core.actions import CreateGroup, RemoveGroup
-from orchestrator.core.ledger.periods import Meter
-from orchestrator.core.model import Job, World
+from orchestrator.core.model.entities import Job, World
+from orchestrator.core.model.periods import Meter
+from orchestrator.core.model.states import AttemptState, Desired, JobState
 from orchestrator.core.plan import plan
-from orchestrator.core.states import AttemptState, Desired, JobState
 from tests.orchestrator.make import NOW, ROOTS, SILENT, attempt, job, node, seen
 
 A, B, C = "job-aaaaaaaaaaaa", "job-bbbbbbbbbbbb", "job-cccccccccccc"

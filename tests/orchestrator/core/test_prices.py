@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from keepstep.client.errors import SettingsError
-from orchestrator.core.ledger.periods import Share
 from orchestrator.core.ledger.prices import Price, Rate, rate
-from orchestrator.core.node_labels import RAY_GPU_TYPE
+from orchestrator.core.model.node_labels import RAY_GPU_TYPE
+from orchestrator.core.model.periods import Share
 from orchestrator.settings import load
 from tests.orchestrator.make import NOW
 

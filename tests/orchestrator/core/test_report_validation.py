@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.notes import NOTE_REASONS
-from orchestrator.core.report_validation import EVENT_REASONS, OUTCOME_REASONS, _normalize_url
-from workers.checkpoint.storage import open_folder
+from orchestrator.core.lifecycle.report_validation import EVENT_REASONS, OUTCOME_REASONS, _normalize_url
+from workers.storage.folders import open_folder
 
 ROOT = Path(__file__).parents[3]
 

@@ -9,11 +9,11 @@ import pytest
 
 from keepstep.protocol.verification import Verification
 from orchestrator.core.actions import JobStep
-from orchestrator.core.claims import SnapshotSite
-from orchestrator.core.group_spec import group_spec
-from orchestrator.core.lifecycle import decide_job
-from orchestrator.core.model import Attempt, Job
-from orchestrator.core.states import AttemptState, Desired, JobState
+from orchestrator.core.lifecycle.group_spec import group_spec
+from orchestrator.core.lifecycle.transitions import decide_job
+from orchestrator.core.model.claims import SnapshotSite
+from orchestrator.core.model.entities import Attempt, Job
+from orchestrator.core.model.states import AttemptState, Desired, JobState
 from tests.orchestrator.make import NOW, ROOTS, absent, attempt, job, seen, spec
 from workers.contract.messages import (
     TERM_NUMBERS,
@@ -29,7 +29,7 @@ from workers.contract.messages import (
     ResumeResult,
 )
 from workers.contract.protection import LaterStage, ProtectionState, StartHistory
-from workers.policy.group import KEPT_INCIDENTS
+from workers.policy.model.group import KEPT_INCIDENTS
 
 
 class TrainingJob:

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from orchestrator.core.spec import JobSpec, dump, shown
-from orchestrator.core.spec_errors import problems
+from orchestrator.core.spec.errors import problems
+from orchestrator.core.spec.job_spec import JobSpec, dump, shown
 
 BASE: dict[str, Any] = {"name": "a", "framework": "pytorch", "command": ["python", "train.py"]}
 

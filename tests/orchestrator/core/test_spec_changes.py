@@ -6,10 +6,10 @@ from typing import Any, get_args, get_origin
 
 import pytest
 
-from keepstep.cli.changes import TEXT_FIELDS
-from orchestrator.core.spec import JobSpec, without_values
-from orchestrator.core.spec_changes import with_changes
-from orchestrator.core.spec_errors import InvalidSpec, section_of
+from keepstep.cli.spec_overrides import TEXT_FIELDS
+from orchestrator.core.spec.changes import with_changes
+from orchestrator.core.spec.errors import InvalidSpec, section_of
+from orchestrator.core.spec.job_spec import JobSpec, without_values
 
 BEFORE: dict[str, Any] = {
     "name": "a",

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.model import Node, NodeState
+from orchestrator.core.model.entities import Node, NodeState
+from orchestrator.core.placement.node_capacity import idle_pool
 from orchestrator.core.scheduling.explanations import never_fits
-from orchestrator.core.scheduling.rooms import idle_pool
-from orchestrator.core.spec_defaults import apply_defaults, derive_name
-from orchestrator.core.spec_errors import InvalidSpec
+from orchestrator.core.spec.errors import InvalidSpec
+from orchestrator.core.submission.spec_defaults import apply_defaults, derive_name
 from tests.orchestrator.make import node, spec
 
 LARGE = node("large", 96, 8, 1000, labels={"gpu_type": "H100"})

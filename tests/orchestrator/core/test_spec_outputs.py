@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from pydantic import ValidationError
 
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.spec_errors import problems
+from orchestrator.core.spec.errors import problems
+from orchestrator.core.spec.job_spec import JobSpec
 
 BASE = {"name": "a", "framework": "plain", "command": ["true"], "inputs": {"base": "/data"}}
 

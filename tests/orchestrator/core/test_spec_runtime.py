@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.spec_changes import with_changes
-from orchestrator.core.spec_errors import problems
+from orchestrator.core.spec.changes import with_changes
+from orchestrator.core.spec.errors import problems
+from orchestrator.core.spec.job_spec import JobSpec
 
 BASE = {"name": "a", "framework": "plain", "command": ["true"]}
 

@@ -8,18 +8,18 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.report import StepTimes
-from orchestrator.core.decision import JobDecision
-from orchestrator.core.reports import learn
-from orchestrator.core.scheduling.contenders import Rules
-from orchestrator.core.scheduling.requests import waiting_request
-from orchestrator.core.states import JobState
-from orchestrator.core.trial_moves import find_unwanted
+from orchestrator.core.lifecycle.decision import JobDecision
+from orchestrator.core.lifecycle.reports import learn
+from orchestrator.core.lifecycle.trial_moves import find_unwanted
+from orchestrator.core.model.states import JobState
+from orchestrator.core.model.workloads import Rules
+from orchestrator.core.placement.requests import waiting_request
 from tests.orchestrator.make import NOW, attempt, job, report
 from tests.orchestrator.nodes.fleet import failure
 from workers.contract.messages import FailureClass, GroupEvent, NodePlace, NodeReport, RankReport, RankState
 from workers.contract.protection import ProtectionState
 from workers.contract.timesheet import Bucket, Timesheet
-from workers.policy.protection import SNAPSHOTS
+from workers.policy.diagnosis.protection import SNAPSHOTS
 
 
 class Training:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.core.states import Desired, JobState
-from orchestrator.core.verbs import REFUSALS, TABLE, Effect, Standing, standing
+from orchestrator.core.lifecycle.allowed_requests import REFUSALS, TABLE, Effect, Standing, standing
+from orchestrator.core.model.states import Desired, JobState
 from tests.orchestrator.make import job
 
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.model import Job
-from orchestrator.core.states import JobState
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import JobState
 from orchestrator.errors import NotFound, Refused
 from tests.orchestrator.control_plane import Place
 

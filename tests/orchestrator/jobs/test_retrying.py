@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.spec_errors import InvalidSpec
-from orchestrator.core.states import JobState
+from orchestrator.core.model.states import JobState
+from orchestrator.core.spec.errors import InvalidSpec
 from orchestrator.errors import KeyReused
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.jobs.outcomes import error_code, failed_job

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.core.scheduling.answers import Placement, Waiting
-from orchestrator.core.spec import JOB_ID
-from orchestrator.core.states import JobState
+from orchestrator.core.model.states import JobState
+from orchestrator.core.scheduling.outcomes import Placement, Waiting
+from orchestrator.core.spec.job_spec import JOB_ID
 from orchestrator.errors import KeyReused, Refused
-from orchestrator.jobs.submission import new_job_id
+from orchestrator.services.jobs.submission import new_job_id
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.jobs.outcomes import error_code
 from tests.orchestrator.make import spec

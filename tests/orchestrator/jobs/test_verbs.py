@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from orchestrator.core.actions import JobStep
-from orchestrator.core.model import Event
-from orchestrator.core.states import Desired, JobState
-from orchestrator.core.verbs import TABLE, Effect, Standing, Verb
+from orchestrator.core.lifecycle.allowed_requests import TABLE, Effect, Standing, Verb
+from orchestrator.core.model.entities import Event
+from orchestrator.core.model.states import Desired, JobState
 from orchestrator.errors import Unavailable
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.jobs.outcomes import error_code

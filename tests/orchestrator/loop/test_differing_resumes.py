@@ -12,8 +12,8 @@ from sqlalchemy import select
 from keepstep.protocol.verification import Verification
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import NOTICES
-from orchestrator.core.model import GroupView
-from orchestrator.core.states import JobState
+from orchestrator.core.model.entities import GroupView
+from orchestrator.core.model.states import JobState
 from tests.orchestrator.control_plane import Place
 from workers.contract.messages import GroupEvent, ResumeResult
 

@@ -17,10 +17,10 @@ from orchestrator.adapters.db.tables import ATTEMPTS, AUDIT, JOBS, NOTICES
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.booking import book_late
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model import Event, GroupView, Job
-from orchestrator.core.states import JobState
+from orchestrator.core.model.entities import Event, GroupView, Job
+from orchestrator.core.model.states import JobState
 from orchestrator.errors import Refused, Unreadable
-from orchestrator.jobs.live import Live
+from orchestrator.services.jobs.live_inspection import Live
 from tests.orchestrator.control_plane import Place
 from workers.contract.messages import (
     CheckpointCheck,

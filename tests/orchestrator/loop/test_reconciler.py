@@ -15,11 +15,11 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, JOBS
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.core.actions import EndGroup
-from orchestrator.core.model import Job
-from orchestrator.core.scheduling.answers import Placement
-from orchestrator.core.states import JobState
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import JobState
+from orchestrator.core.scheduling.outcomes import Placement
 from orchestrator.errors import Conflict, Unavailable
-from orchestrator.jobs.secrets import JobSecrets
+from orchestrator.services.secrets import JobSecrets
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.make import spec
 from tests.simulation.clock import at_once

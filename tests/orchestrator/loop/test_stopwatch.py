@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.core.model import GroupView
-from orchestrator.core.states import AttemptState as A
-from orchestrator.loop.stopwatch import LONGEST_S, RemoteClock, Stopwatch
+from orchestrator.core.model.entities import GroupView
+from orchestrator.core.model.states import AttemptState as A
+from orchestrator.services.group_stopwatch import LONGEST_S, RemoteClock, Stopwatch
 from tests.orchestrator.make import ABSENT, SILENT, UNKNOWN, attempt, seen
 
 KEY = ("job-aaaaaaaaaaaa", 1)

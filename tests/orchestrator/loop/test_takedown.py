@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.lifecycle import has_no_ranks_left
-from orchestrator.core.model import GroupView, Job, Presence
-from orchestrator.core.states import JobState
-from orchestrator.loop import takedown
+from orchestrator.core.lifecycle.transitions import has_no_ranks_left
+from orchestrator.core.model.entities import GroupView, Job, Presence
+from orchestrator.core.model.states import JobState
+from orchestrator.loop import cluster_shutdown
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.make import ROOTS, SILENT
 from tests.simulation.group import SimGroup
@@ -43,8 +43,8 @@ def go_on(place: Place, seconds: int = 1) -> None:
 def down(place: Place, save: bool = True, responds: bool = True) -> list[str]:
     """Names those that still ran, as the command does."""
     fence = place.lease.require()
-    assert takedown.stop_jobs(place.store, place.cluster, fence, place.clock, ROOTS, save, lambda _: go_on(place)) is responds
-    marked = takedown.mark(place.store, fence, place.clock)
+    assert cluster_shutdown.stop_jobs(place.store, place.cluster, fence, place.clock, ROOTS, save, lambda _: go_on(place)) is responds
+    marked = cluster_shutdown.mark(place.store, fence, place.clock)
     place.cluster.groups.clear()
     return [job.id for job in marked]
 
@@ -87,7 +87,7 @@ def test_the_next_server_completes_a_down_that_was_interrupted(place: Place) -> 
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        takedown.stop_jobs(place.store, place.cluster, place.lease.require(), place.clock, ROOTS, True, interrupt)
+        cluster_shutdown.stop_jobs(place.store, place.cluster, place.lease.require(), place.clock, ROOTS, True, interrupt)
     place.look(40)
     again = place.service.job(job.id)
     assert (again.state, again.attempt, again.failures) == (JobState.SUCCEEDED, 2, ())
@@ -108,7 +108,7 @@ def test_a_silent_group_holds_up_the_down_only_briefly(place: Place) -> None:
     began = place.clock.now()
     place.cluster.observe = lambda keys, fence: dict.fromkeys(keys, SILENT)  # type: ignore[method-assign]
     assert down(place, responds=False) == [job.id]
-    assert place.clock.now() - began == takedown.RESPONSE_S
+    assert place.clock.now() - began == cluster_shutdown.RESPONSE_S
     assert "its newest state was not saved" in place.service.job(job.id).message
 
 

@@ -10,13 +10,13 @@ from typing import Any, cast
 
 import pytest
 
-from orchestrator.core.model import Job, Node, NodeState, Wish, World
+from orchestrator.core.model.entities import Job, Node, NodeState, Wish, World
+from orchestrator.core.model.resources import need_per_node
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.placement.node_capacity import rooms
+from orchestrator.core.placement.warm_ups import MOST_PER_PROJECT, MOST_RUNNING, PAUSE_FACTOR, REFRESH_S, RETRY_S, WORKLOADS_PER_NODE
 from orchestrator.core.plan import plan
-from orchestrator.core.resources import need_per_node
 from orchestrator.core.scheduling.pool import Pool
-from orchestrator.core.scheduling.rooms import rooms
-from orchestrator.core.states import AttemptState, JobState
-from orchestrator.core.warm_ups import MOST_PER_PROJECT, MOST_RUNNING, PAUSE_FACTOR, REFRESH_S, RETRY_S, WORKLOADS_PER_NODE
 from orchestrator.loop.warm_up_pass import LOOK_S, WarmUpPass
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
 from workers.contract.group_spec import GroupSpec

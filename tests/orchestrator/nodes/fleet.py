@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from orchestrator.core.model import Job
+from orchestrator.core.model.entities import Job
 from orchestrator.core.nodes.advice import Advice, advise
 from orchestrator.core.nodes.plan import NodePlan, NodeWorld, plan_nodes
 from orchestrator.core.nodes.records import Alarms, NodeChange, NodeEvent, NodeRecord, Submitter

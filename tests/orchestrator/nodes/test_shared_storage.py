@@ -12,13 +12,13 @@ import pytest
 
 from keepstep.reasons import Reason
 from orchestrator.adapters.storage import node_proofs
-from orchestrator.adapters.storage.home import MARKS
-from orchestrator.core.model import World
+from orchestrator.adapters.storage.location_check import MARKS
+from orchestrator.core.model.entities import World
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.nodes.availability import apply_cordons
 from orchestrator.core.nodes.shared_storage import StorageProof, occasion
-from orchestrator.core.nodes.waiting import apply_cordons
+from orchestrator.core.placement.queue import decide_queue
 from orchestrator.core.plan import plan
-from orchestrator.core.scheduling.queue import decide_queue
-from orchestrator.core.states import AttemptState, JobState
 from tests.orchestrator.make import ABSENT, NOW, ROOTS, attempt, job, node, spec
 from tests.orchestrator.nodes.fleet import Fleet, failure
 from workers.contract.messages import Failure, FailureClass, Outcome

@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from keepstep.reasons import Reason
-from orchestrator.core.model import NodeState, Wish, World
-from orchestrator.core.nodes.waiting import apply_cordons, name_closed_nodes
-from orchestrator.core.notices import about_nodes
-from orchestrator.core.scheduling.answers import Waiting
-from orchestrator.core.scheduling.contenders import Rules
-from orchestrator.core.scheduling.requests import waiting_request
+from orchestrator.core.model.entities import NodeState, Wish, World
+from orchestrator.core.model.workloads import Rules
+from orchestrator.core.nodes.availability import apply_cordons, name_closed_nodes
+from orchestrator.core.notifications.messages import about_nodes
+from orchestrator.core.placement.requests import waiting_request
+from orchestrator.core.scheduling.outcomes import Waiting
 from tests.orchestrator.make import NOW, job, node
 from tests.orchestrator.nodes.fleet import Fleet
 

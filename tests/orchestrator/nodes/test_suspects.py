@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.lost_attempts import MIN_RELAUNCHES
-from orchestrator.core.model import World
-from orchestrator.core.nodes import verbs
+from orchestrator.core.lifecycle.lost_attempts import MIN_RELAUNCHES
+from orchestrator.core.model.entities import World
+from orchestrator.core.nodes import operator_requests
+from orchestrator.core.nodes.availability import apply_cordons
 from orchestrator.core.nodes.checks import PROBATION_S
 from orchestrator.core.nodes.records import DAY, Submitter
 from orchestrator.core.nodes.suspects import gives_strike
-from orchestrator.core.nodes.waiting import apply_cordons
-from orchestrator.core.scheduling.answers import Placement, Waiting
-from orchestrator.core.scheduling.queue import decide_queue
+from orchestrator.core.placement.queue import decide_queue
+from orchestrator.core.scheduling.outcomes import Placement, Waiting
 from tests.orchestrator.make import job as new_job
 from tests.orchestrator.make import spec
 from tests.orchestrator.nodes.fleet import FAILED, PASSED, UNKNOWN, Fleet, failure
@@ -155,7 +155,7 @@ def test_a_suspect_returns_without_its_strikes(by: str) -> None:
         fleet.look()
         fleet.checked(PASSED)
     else:
-        fleet.ask(verbs.uncordon, False)
+        fleet.ask(operator_requests.uncordon, False)
     fleet.blame("c")
     assert (fleet.advice.status, fleet.now - fleet.advice.since <= 2) == ("healthy", True)
 

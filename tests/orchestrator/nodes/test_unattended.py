@@ -8,9 +8,9 @@ from unittest.mock import patch
 
 import pytest
 
-from orchestrator.core.claims import Turn
-from orchestrator.core.node_history import MoveResult, NodeHistory
-from orchestrator.core.nodes import waiting
+from orchestrator.core.model.claims import Turn
+from orchestrator.core.model.node_history import MoveResult, NodeHistory
+from orchestrator.core.nodes import availability
 from orchestrator.core.nodes.checks import MAX_RETURNS, PROBATION_S
 from orchestrator.core.nodes.plan import BREAKER_CALM_S
 from orchestrator.core.nodes.records import DAY
@@ -101,6 +101,6 @@ def test_one_cordon_does_not_compare_each_job_with_each_node() -> None:
     fleet = Fleet(100)
     fleet.report(fault())
     jobs = [job(spec=spec(resources={"memory_gb": 1 + n / 100})) for n in range(10)]
-    with patch.object(waiting, "_suits", wraps=waiting._suits) as suits:
-        assert not waiting.find_needed(fleet.records.values(), jobs)
+    with patch.object(availability, "_suits", wraps=availability._suits) as suits:
+        assert not availability.find_needed(fleet.records.values(), jobs)
     assert suits.call_count < len(fleet.nodes)

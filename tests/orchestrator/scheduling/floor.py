@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from orchestrator.core.node_labels import GPU_TYPE
-from orchestrator.core.projects import ANY_TYPE, Project
-from orchestrator.core.resources import Need, need_per_node, room
-from orchestrator.core.scheduling.contenders import Holder, Request, Rules
+from orchestrator.core.model.node_labels import GPU_TYPE
+from orchestrator.core.model.projects import ANY_TYPE, Project
+from orchestrator.core.model.resources import Need, need_per_node, room
+from orchestrator.core.model.workloads import Holder, Request, Rules
 from orchestrator.core.scheduling.pool import NodeRoom, Pool
 from orchestrator.core.scheduling.scheduler import Schedule, schedule
-from orchestrator.core.spec_sections import Resources
+from orchestrator.core.spec.sections import Resources
 
 NOW = 100_000.0
 NODE = room(64, 8, 512)

@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.model import Job, Node, NodeState
-from orchestrator.core.node_labels import Selector
-from orchestrator.core.resources import CPUS, Need, in_words
-from orchestrator.core.resources import room as amounts
-from orchestrator.core.scheduling.answers import Placement, Waiting
+from orchestrator.core.model.entities import Job, Node, NodeState
+from orchestrator.core.model.node_labels import Selector
+from orchestrator.core.model.resources import CPUS, Need, in_words
+from orchestrator.core.model.resources import room as amounts
+from orchestrator.core.model.states import AttemptState
+from orchestrator.core.placement.node_capacity import rooms
+from orchestrator.core.placement.requests import suspects
+from orchestrator.core.scheduling.outcomes import Placement, Waiting
 from orchestrator.core.scheduling.pool import NodeRoom, Pool
-from orchestrator.core.scheduling.requests import suspects
-from orchestrator.core.scheduling.rooms import rooms
-from orchestrator.core.states import AttemptState
 from tests.orchestrator.decisions import answers_on
 from tests.orchestrator.make import NOW, attempt, job, node, seen, spec
 from workers.contract.messages import FailureClass, Incident, NodePlace, Outcome

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from benchmarks.replay import Job, Replay
-from orchestrator.core.projects import ANY_TYPE, Project
-from orchestrator.core.scheduling.contenders import Rules
+from orchestrator.core.model.projects import ANY_TYPE, Project
+from orchestrator.core.model.workloads import Rules
 from orchestrator.core.scheduling.scheduler import Schedule
 from tests.orchestrator.scheduling.floor import node_rooms, wants
 

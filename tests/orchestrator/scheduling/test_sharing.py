@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.claims import Claim, Eviction, Remedy
-from orchestrator.core.projects import Project
-from orchestrator.core.scheduling.contenders import Holder, Request, Rules
+from orchestrator.core.model.claims import Claim, Eviction, Remedy
+from orchestrator.core.model.projects import Project
+from orchestrator.core.model.workloads import Holder, Request, Rules
 from orchestrator.core.scheduling.demand import demand
 from orchestrator.core.scheduling.scheduler import CLAIM_S, CONFIRM_S
 from tests.orchestrator.scheduling.floor import NOW, decide, holds, need, outcome, quotas, wants

@@ -12,8 +12,8 @@ from sqlalchemy import select
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import NOTICES
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model import Job
-from orchestrator.core.states import JobState
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import JobState
 from tests.orchestrator.control_plane import Place
 from workers.metrics.history import History
 from workers.metrics.series import from_values

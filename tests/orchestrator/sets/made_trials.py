@@ -6,15 +6,15 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from keepstep.client.answers import Findings
 from keepstep.protocol.report import RankPhase, StepTimes
 from keepstep.protocol.trial_facts import Probe, TrialFacts, to_line
+from keepstep.schemas import Findings
+from orchestrator.core.experiments.studies.rule import KINDS, planned
+from orchestrator.core.experiments.trials import Cluster, Needs, Point, Trial, Trials
 from orchestrator.core.ledger.totals import Totals
-from orchestrator.core.model import Checkpoint
-from orchestrator.core.spec import JobSpec, dump
-from orchestrator.core.states import JobState
-from orchestrator.core.studies.rule import KINDS, planned
-from orchestrator.core.studies.trials import Cluster, Needs, Point, Trial, Trials
+from orchestrator.core.model.entities import Checkpoint
+from orchestrator.core.model.states import JobState
+from orchestrator.core.spec.job_spec import JobSpec, dump
 from tests.orchestrator import make
 from workers.contract.messages import FailureClass, FollowUp, Incident, RankReport, RankState
 from workers.contract.timesheet import Bucket

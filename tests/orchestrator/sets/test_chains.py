@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from orchestrator.core.group_spec import group_spec
-from orchestrator.core.spec_changes import with_changes
-from orchestrator.core.spec_errors import InvalidSpec
-from orchestrator.core.states import JobState
+from orchestrator.core.lifecycle.group_spec import group_spec
+from orchestrator.core.model.states import JobState
+from orchestrator.core.spec.changes import with_changes
+from orchestrator.core.spec.errors import InvalidSpec
 from orchestrator.errors import Refused
-from orchestrator.jobs.set_admission import equipped
+from orchestrator.services.jobs.experiment_admission import equipped
 from tests.orchestrator.make import ROOTS, spec
 from tests.orchestrator.sets.conftest import Lab
 

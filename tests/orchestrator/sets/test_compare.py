@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.studies.trials import Unusable
+from orchestrator.core.experiments.trials import Unusable
+from orchestrator.core.spec.job_spec import JobSpec
 from tests.orchestrator.sets.made_trials import Figures, concluded, study
 
 BASE = Figures(learns=60)

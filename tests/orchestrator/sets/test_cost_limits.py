@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.core.cost_limits import CostLimit
-from orchestrator.core.model import Job
-from orchestrator.core.projects import Project
-from orchestrator.core.states import JobState
+from orchestrator.core.model.cost_limits import CostLimit
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.projects import Project
+from orchestrator.core.model.states import JobState
 from orchestrator.errors import Refused
 from tests.orchestrator.sets.conftest import Lab
 

@@ -9,11 +9,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from keepstep.rank.fingerprints import MARK, Entry, Fingerprint, Kind, State, TooManyFingerprints, from_log, to_lines
-from orchestrator.core.states import JobState
-from orchestrator.core.studies import resume, trials
-from orchestrator.core.studies.resume import Trace, judge, read_trace
-from orchestrator.jobs import measurements
+from keepstep.rank.reporting.fingerprints import MARK, Entry, Fingerprint, Kind, State, TooManyFingerprints, from_log, to_lines
+from orchestrator.core.experiments import trials
+from orchestrator.core.experiments.studies import resume
+from orchestrator.core.experiments.studies.resume import Trace, judge, read_trace
+from orchestrator.core.model.states import JobState
+from orchestrator.services.jobs.results import measurements
 from tests.orchestrator.sets.conftest import Lab
 from tests.orchestrator.sets.made_trials import Figures, concluded, study
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from orchestrator.core.access import UserRole
-from orchestrator.core.spec_errors import InvalidSpec
+from orchestrator.core.access.permissions import UserRole
+from orchestrator.core.spec.errors import InvalidSpec
 from orchestrator.errors import Forbidden
 from orchestrator.principal import Principal
 from tests.orchestrator.make import spec

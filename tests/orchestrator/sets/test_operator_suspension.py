@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from orchestrator.core.access import UserRole
-from orchestrator.core.model import Job
-from orchestrator.core.states import Desired, JobState
+from orchestrator.core.access.permissions import UserRole
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import Desired, JobState
 from orchestrator.errors import Forbidden
 from orchestrator.principal import Principal
 from tests.orchestrator.make import spec

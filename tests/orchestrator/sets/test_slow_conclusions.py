@@ -8,12 +8,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from keepstep.client.answers import Findings
-from orchestrator.core.sets.findings import findings
-from orchestrator.core.states import JobState
-from orchestrator.core.studies import resume, rule
-from orchestrator.core.studies.trials import Trials
-from orchestrator.loop.set_loop import _Conclusions
+from keepstep.schemas import Findings
+from orchestrator.core.experiments.findings import findings
+from orchestrator.core.experiments.studies import resume, rule
+from orchestrator.core.experiments.trials import Trials
+from orchestrator.core.model.states import JobState
+from orchestrator.loop.experiment_loop import _Conclusions
 from tests.orchestrator import make
 from tests.orchestrator.sets.conftest import Lab
 

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.trial_facts import Probe
-from orchestrator.core.sets.findings import findings
-from orchestrator.core.studies import resume
-from orchestrator.core.studies.equal_work import reached
-from orchestrator.core.studies.trials import Cluster, Point, Unusable
+from orchestrator.core.experiments.findings import findings
+from orchestrator.core.experiments.studies import resume
+from orchestrator.core.experiments.studies.equal_work import reached
+from orchestrator.core.experiments.trials import Cluster, Point, Unusable
 from tests.orchestrator.sets.made_trials import Figures, concluded, study
 
 

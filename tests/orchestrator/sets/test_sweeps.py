@@ -13,15 +13,15 @@ import numpy as np
 import pytest
 from sqlalchemy import event
 
-from orchestrator.core.model import Job
-from orchestrator.core.scheduling.contenders import Rules
-from orchestrator.core.scheduling.requests import waiting_request
-from orchestrator.core.spec_errors import InvalidSpec
-from orchestrator.core.spec_sets import SweepMetric
-from orchestrator.core.states import JobState
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import JobState
+from orchestrator.core.model.workloads import Rules
+from orchestrator.core.placement.requests import waiting_request
+from orchestrator.core.spec.errors import InvalidSpec
+from orchestrator.core.spec.experiments import SweepMetric
 from orchestrator.errors import Refused
-from orchestrator.jobs.sets import Reports
-from orchestrator.jobs.since_backup import update_from_storage
+from orchestrator.services.jobs.backup_catch_up import update_from_storage
+from orchestrator.services.jobs.experiments import Reports
 from tests.orchestrator.control_plane import Place
 from tests.orchestrator.sets.conftest import Lab
 from workers.contract.messages import Origin
@@ -198,7 +198,7 @@ def test_a_sweep_is_refused_if_any_member_would_be(lab: Lab, command: list[str],
 
 
 def test_it_waits_for_storage_and_says_so(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.loop.set_loop.IDLE_S", 0.0)
+    monkeypatch.setattr("orchestrator.loop.experiment_loop.IDLE_S", 0.0)
     job = sweep(lab, 1, 20, **LOSS)
     lab.look()
     [folder] = lab.folder.glob("*/metrics")
@@ -245,7 +245,7 @@ def test_a_restored_database_knows_the_folders_of_members(lab: Lab, tmp_path: Pa
 
 @pytest.mark.slow
 def test_the_next_member_waits_for_no_timer(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.loop.set_loop.BUSY_S", 3600)
+    monkeypatch.setattr("orchestrator.loop.experiment_loop.BUSY_S", 3600)
     lab.loop = lab.reconciler(member_ended=lab.sets.hurry)
     job, deadline = sweep(lab, 3, 2, max_parallel=1), time.monotonic() + 60
     with lab.sets.running(60):

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from pydantic import ValidationError
 
-from orchestrator.core.sets.values import member_spec
-from orchestrator.core.spec import JobSpec, dump
-from orchestrator.core.spec_errors import problems
+from orchestrator.core.spec.errors import problems
+from orchestrator.core.spec.job_spec import JobSpec, dump
+from orchestrator.core.spec.sweep_values import member_spec
 from tests.orchestrator.make import spec
 
 

@@ -7,13 +7,13 @@ from typing import Any
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
-from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.ledger.totals import Totals
-from orchestrator.core.model import GroupView, World
-from orchestrator.core.node_labels import RAY_GPU_TYPE
+from orchestrator.core.model.entities import GroupView, World
+from orchestrator.core.model.node_labels import RAY_GPU_TYPE
+from orchestrator.core.model.periods import HOUR
 from orchestrator.core.plan import plan
-from orchestrator.jobs.costs import Costs
+from orchestrator.services.jobs.results.costs import Costs
 from tests.orchestrator import make
 from tests.orchestrator.store.values import FENCE, submitted
 from tests.simulation.clock import SimClock

@@ -16,19 +16,19 @@ from sqlalchemy import Engine, select, text
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance
 from orchestrator.adapters.db.engine import reading, writing
-from orchestrator.adapters.db.leases import SqlLeases, only_server
-from orchestrator.adapters.db.notices import add_notices
+from orchestrator.adapters.db.repositories.leases import SqlLeases, only_server
+from orchestrator.adapters.db.repositories.notifications import add_notices
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import EVENTS, LEASES, META, METADATA
-from orchestrator.adapters.storage.home import require_home
+from orchestrator.adapters.storage.location_check import require_home
 from orchestrator.backups import back_up, restore
-from orchestrator.core.model import Job
-from orchestrator.core.notices import Notice
-from orchestrator.core.states import AttemptState, Desired, JobState
-from orchestrator.core.targets import Target
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.core.notifications.messages import Notice
+from orchestrator.core.notifications.receivers import Target
 from orchestrator.errors import Unavailable
 from orchestrator.settings import Settings
-from workers.checkpoint.owner import FolderOwner, claim
+from workers.storage.owner import FolderOwner, claim
 
 from .values import FENCE, full_step, job_id, new_job, submitted
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.model import Job
+from orchestrator.core.model.entities import Job
 from workers.contract.messages import CheckpointCheck
 
 from .values import FENCE, T0, checkpoint, full_step, known, new_job, ordered, submitted

@@ -5,11 +5,11 @@ from __future__ import annotations
 from orchestrator.adapters.db.statements import KEPT_COMMIT_EVENTS
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
-from orchestrator.core.feed import OVERVIEW_ROWS, FeedItem, Summary, Topic, rank_overview
-from orchestrator.core.model import Event
+from orchestrator.core.insights.feed import OVERVIEW_ROWS, FeedItem, Summary, Topic, rank_overview
+from orchestrator.core.model.entities import Event
+from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import NodeEvent
-from orchestrator.core.states import JobState
 from orchestrator.principal import Principal
 from tests.orchestrator import make
 

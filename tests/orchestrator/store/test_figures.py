@@ -6,9 +6,9 @@ from dataclasses import replace
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
-from orchestrator.core.metrics import RECOVERY_S, WAIT_S, Spread
-from orchestrator.core.model import Attempt
-from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.insights.metrics import RECOVERY_S, WAIT_S, Spread
+from orchestrator.core.model.entities import Attempt
+from orchestrator.core.model.states import AttemptState, JobState
 
 from .values import FENCE, T0, checkpoint, incident, new_job, submitted
 

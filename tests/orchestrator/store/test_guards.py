@@ -15,8 +15,8 @@ from orchestrator.adapters.db.engine import writing
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS
 from orchestrator.core.actions import JobStep
-from orchestrator.core.model import Event, Job
-from orchestrator.core.states import AttemptState, Desired, JobState
+from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.model.states import AttemptState, Desired, JobState
 from orchestrator.errors import Conflict, Unreadable
 from workers.contract.messages import Origin
 

@@ -11,7 +11,7 @@ from sqlalchemy import Engine, delete
 from orchestrator.adapters.db.engine import writing
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import JOBS
-from orchestrator.core.model import Job
+from orchestrator.core.model.entities import Job
 from orchestrator.errors import KeyReused
 
 from .values import new_job, spec, submitted

@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.ledger.idle import Capacity, count_gpus
-from orchestrator.core.ledger.periods import HOUR, Meter
+from orchestrator.core.ledger.idle_gpus import Capacity, count_gpus
 from orchestrator.core.ledger.prices import Price
-from orchestrator.core.model import NodeState, Wish, World
+from orchestrator.core.model.entities import NodeState, Wish, World
+from orchestrator.core.model.periods import HOUR, Meter
+from orchestrator.core.model.states import AttemptState
 from orchestrator.core.nodes.records import DAY
-from orchestrator.core.states import AttemptState
-from orchestrator.jobs.costs import Costs
 from orchestrator.loop.node_pass import CapacityMeter
+from orchestrator.services.jobs.results.costs import Costs
 from tests.orchestrator import make
 from tests.simulation.clock import SimClock
 

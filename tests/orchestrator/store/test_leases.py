@@ -10,11 +10,11 @@ import pytest
 from sqlalchemy import Engine, text
 
 from orchestrator.adapters.db.engine import open_engine, writing
-from orchestrator.adapters.db.leases import OtherServer, SqlLeases, guard, only_server
-from orchestrator.adapters.db.notifications import listening
+from orchestrator.adapters.db.repositories.leases import OtherServer, SqlLeases, guard, only_server
 from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.db.wakeups import listening
 from orchestrator.core.lease import foreign
-from orchestrator.core.states import AttemptState
+from orchestrator.core.model.states import AttemptState
 from orchestrator.errors import LeaseLost
 from orchestrator.loop.leadership import Leadership
 

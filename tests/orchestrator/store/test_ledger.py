@@ -12,10 +12,10 @@ from keepstep.reasons import Reason
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
 from orchestrator.core.ledger.booking import classify_extra_nodes
-from orchestrator.core.ledger.periods import HOUR
 from orchestrator.core.ledger.prices import Price
 from orchestrator.core.ledger.totals import FAILURES
-from orchestrator.core.states import JobState
+from orchestrator.core.model.periods import HOUR
+from orchestrator.core.model.states import JobState
 from tests.orchestrator import make
 from tests.orchestrator.store.placed_jobs import DONE, START, Placed, sheet
 from tests.orchestrator.store.values import FENCE

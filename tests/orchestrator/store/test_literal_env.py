@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.client.variables import Expansion
+from keepstep.common.validation.env_expansion import Expansion
 from orchestrator import backups, maintenance
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.spec import MAX_TEXT_BYTES
-from orchestrator.core.studies.compare import rivals
+from orchestrator.core.experiments.studies.compare import rivals
+from orchestrator.core.spec.job_spec import MAX_TEXT_BYTES
 from orchestrator.settings import Settings
 
 RELEASE = Path(__file__).parents[2] / "releases/0.2"

@@ -11,17 +11,17 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, update
 
-from orchestrator.adapters.db.leases import SqlLeases
-from orchestrator.adapters.db.nodes import SqlNodes
+from orchestrator.adapters.db.repositories.leases import SqlLeases
+from orchestrator.adapters.db.repositories.nodes import SqlNodes
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import NODES
 from orchestrator.core.actions import JobStep
-from orchestrator.core.model import Node, World
-from orchestrator.core.nodes.waiting import apply_cordons
-from orchestrator.core.scheduling.queue import decide_queue
+from orchestrator.core.model.entities import Node, World
+from orchestrator.core.nodes.availability import apply_cordons
+from orchestrator.core.placement.queue import decide_queue
 from orchestrator.errors import Conflict, LeaseLost
 from orchestrator.loop.node_pass import MAX_CALLS, NodePass
-from orchestrator.node_service import NodeService
+from orchestrator.services.node_service import NodeService
 from tests.orchestrator.make import ANN, job, node
 from tests.orchestrator.nodes.fleet import PASSED, failure, fault
 from tests.orchestrator.store.values import new_job, submitted

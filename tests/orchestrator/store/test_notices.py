@@ -9,16 +9,16 @@ import pytest
 from sqlalchemy import Engine, text
 
 from orchestrator.adapters.db.engine import writing
-from orchestrator.adapters.db.notices import add_notices
+from orchestrator.adapters.db.repositories.notifications import add_notices
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.decision import JobDecision
-from orchestrator.core.digests import Digest
+from orchestrator.core.lifecycle.decision import JobDecision
+from orchestrator.core.model.projects import Project
+from orchestrator.core.model.states import JobState
 from orchestrator.core.nodes.plan import NodePlan
 from orchestrator.core.nodes.records import DAY, NodeEvent
-from orchestrator.core.notices import Notice
-from orchestrator.core.projects import Project
-from orchestrator.core.states import JobState
-from orchestrator.core.targets import Result, Target
+from orchestrator.core.notifications.digests import Digest
+from orchestrator.core.notifications.messages import Notice
+from orchestrator.core.notifications.receivers import Result, Target
 from orchestrator.errors import Conflict, LeaseLost
 from workers.contract.messages import NodePlace
 

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Engine, event, text
 
-from orchestrator.adapters.db.copying import copy_database
+from orchestrator.adapters.db.database_copy import copy_database
 from orchestrator.adapters.db.engine import open_engine, writing
 from orchestrator.adapters.db.rows import row
 from orchestrator.adapters.db.schema import SchemaTooOld, drift, require_columns
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import ATTEMPTS, JOB_STAMPS, JOBS
-from orchestrator.core.model import Job
+from orchestrator.core.model.entities import Job
 from tests.simulation.shortcuts import checked_read
 
 from .values import full_step, new_job, submitted

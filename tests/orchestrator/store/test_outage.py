@@ -18,12 +18,12 @@ from sqlalchemy.exc import DBAPIError
 
 from orchestrator.adapters.db import engine as engine_module
 from orchestrator.adapters.db.engine import disable_timeouts, open_engine, writing
-from orchestrator.adapters.db.leases import SqlLeases
+from orchestrator.adapters.db.repositories.leases import SqlLeases
 from orchestrator.adapters.db.schema import upgrade
 from orchestrator.adapters.db.silence_timeout import TimeoutConnection
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
-from orchestrator.core.model import Event
+from orchestrator.core.model.entities import Event
 from orchestrator.errors import Unavailable
 from orchestrator.loop.leadership import Leadership
 

@@ -10,9 +10,9 @@ import pytest
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
-from orchestrator.core.claims import CopySite, Turn
-from orchestrator.core.model import Event, Job
-from orchestrator.core.states import AttemptState, JobState
+from orchestrator.core.model.claims import CopySite, Turn
+from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.errors import BadCursor
 from tests.orchestrator import make
 

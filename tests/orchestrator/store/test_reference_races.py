@@ -11,15 +11,15 @@ from threading import Barrier
 import pytest
 from sqlalchemy import Engine, insert
 
-from keepstep.snapshot.format import folder_name
+from keepstep.snapshot.formats.checkpoint_format import folder_name
 from orchestrator.adapters.db.rows import row
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import JOBS
-from orchestrator.core.references import DataReference, ReferenceKind
-from orchestrator.core.spec_errors import InvalidSpec
+from orchestrator.core.spec.errors import InvalidSpec
+from orchestrator.core.submission.references import DataReference, ReferenceKind
 from orchestrator.errors import Gone
-from orchestrator.jobs.references import DataReferences
-from orchestrator.jobs.submission import new_job_id
+from orchestrator.services.jobs.references import DataReferences
+from orchestrator.services.jobs.submission import new_job_id
 from tests.orchestrator.make import ROOTS, spec
 from workers.contract.messages import CheckpointRecord
 

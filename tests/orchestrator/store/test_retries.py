@@ -10,8 +10,8 @@ import pytest
 
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
-from orchestrator.core.model import Job
-from orchestrator.core.states import JobState
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import JobState
 from orchestrator.errors import Gone, KeyReused
 from workers.contract.messages import Origin
 

@@ -7,13 +7,13 @@ from collections.abc import Sized
 import pytest
 from sqlalchemy import Engine, event
 
-from orchestrator.adapters.db.notices import SqlOutbox
-from orchestrator.adapters.db.people import SqlPeople
-from orchestrator.core.access import UserRole
+from orchestrator.adapters.db.repositories.accounts import SqlPeople
+from orchestrator.adapters.db.repositories.notifications import SqlOutbox
+from orchestrator.core.access.permissions import UserRole
 from orchestrator.core.nodes.records import DAY
-from orchestrator.core.targets import Target
+from orchestrator.core.notifications.receivers import Target
 from orchestrator.errors import Forbidden
-from orchestrator.people.users import Users
+from orchestrator.services.accounts.users import Users
 from tests.simulation.clock import SimClock
 
 

@@ -15,9 +15,9 @@ from sqlalchemy.event import listen
 from keepstep.protocol.report import ErrorReport
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.core.actions import JobStep
-from orchestrator.core.decision import JobDecision
-from orchestrator.core.model import Event
-from orchestrator.core.states import JobState
+from orchestrator.core.lifecycle.decision import JobDecision
+from orchestrator.core.model.entities import Event
+from orchestrator.core.model.states import JobState
 
 from .values import FENCE, T0, checkpoint, full_step, incident, known, new_job, ordered, rank, retried, spec, submitted
 

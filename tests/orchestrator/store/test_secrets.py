@@ -11,7 +11,7 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import SECRETS
 from orchestrator.adapters.vault import FernetVault
 from orchestrator.errors import Locked
-from orchestrator.jobs.secrets import JobSecrets
+from orchestrator.services.secrets import JobSecrets
 
 from .values import new_job, spec, submitted
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.core.states import JobState
-from orchestrator.jobs.sets import Reports
+from orchestrator.core.model.states import JobState
+from orchestrator.services.jobs.experiments import Reports
 from tests.orchestrator.sets.conftest import Lab
 
 pytestmark = pytest.mark.slow

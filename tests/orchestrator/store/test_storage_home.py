@@ -13,9 +13,9 @@ from keepstep.client.errors import SettingsError
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.bundles import Bundles
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
-from orchestrator.adapters.storage.home import require_home, require_marker
+from orchestrator.adapters.storage.location_check import require_home, require_marker
 from orchestrator.core.actions import JobStep
-from orchestrator.core.states import JobState
+from orchestrator.core.model.states import JobState
 from orchestrator.errors import Unavailable
 from tests.orchestrator.store.values import FENCE, checkpoint, new_job, submitted
 from workers.contract.messages import Origin

@@ -13,16 +13,16 @@ import pytest
 from keepstep.client.errors import SettingsError
 from orchestrator import maintenance
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.storage.home import require_home
-from orchestrator.remembered import STORAGE_FILE
+from orchestrator.adapters.storage.location_check import require_home
+from orchestrator.saved_options import STORAGE_FILE
 from orchestrator.settings import load
 from orchestrator.storage_move import adopt_storage
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.orchestrator.store.values import new_job, submitted
-from workers.checkpoint.storage import open_folder, read_small
 from workers.files.mirror import Mirror
-from workers.files.own_checkpoints import OwnCheckpoints
+from workers.files.script_checkpoints import OwnCheckpoints
 from workers.files.script_files import UNPACKED, ScriptFiles
+from workers.storage.folders import open_folder, read_small
 
 HOME = "jobs/job-aaaaaaaaaaaa"
 FILES = (f"{HOME}/checkpoints/1/manifest.json", f"{HOME}/work/best.pt", "bundles/a.zip", "uploads/b/parts/c")

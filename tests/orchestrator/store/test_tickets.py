@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
+from orchestrator.adapters.db.repositories.tickets import KEEP_S
 from orchestrator.adapters.db.store import SqlStore
-from orchestrator.adapters.db.tickets import KEEP_S
 
 
 def test_one_server_wins_and_old_tickets_are_forgotten(open_store: Callable[[], SqlStore]) -> None:

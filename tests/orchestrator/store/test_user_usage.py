@@ -11,7 +11,7 @@ from sqlalchemy import Engine, insert
 from orchestrator.adapters.db.engine import writing
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.tables import USERS
-from orchestrator.core.user_limits import UserLimits
+from orchestrator.core.access.user_limits import UserLimits
 from orchestrator.errors import Refused
 
 from .values import new_job, submitted

@@ -9,11 +9,11 @@ from keepstep.protocol.protection import NEVER_RESTORES, FirstUpdate
 from keepstep.protocol.report import ErrorReport, RankPhase, Source
 from keepstep.protocol.verification import Verification
 from orchestrator.core.actions import JobStep
-from orchestrator.core.ledger.periods import Meter, Period, Share, Waits
-from orchestrator.core.model import Attempt, Backlog, Checkpoint, Event, Job, Lag, Pause, ReportIntake, Tier
-from orchestrator.core.pace import Behind, Pace, Progress
-from orchestrator.core.spec import JobSpec
-from orchestrator.core.states import AttemptState, Desired, JobState
+from orchestrator.core.model.entities import Attempt, Backlog, Checkpoint, Event, Job, Lag, Pause, ReportIntake, Tier
+from orchestrator.core.model.pace import Behind, Pace, Progress
+from orchestrator.core.model.periods import Meter, Period, Share, Waits
+from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.core.spec.job_spec import JobSpec
 from workers.contract.messages import (
     CheckpointCheck,
     CheckpointRecord,

@@ -11,7 +11,7 @@ import pytest
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import FailureClass
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
 
 
 def run_job(home: Path, script: str, **changes: Any) -> tuple[list[str], list[FailureClass], str]:

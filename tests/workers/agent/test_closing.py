@@ -11,7 +11,7 @@ from tests.workers.local_agents import NO_SECRETS, Led, led_spec
 from workers.agent import leader
 from workers.contract.agent_messages import Fetch
 from workers.contract.orders import Close, FetchParts
-from workers.policy.actions import StageCheckpoint
+from workers.policy.model.actions import StageCheckpoint
 
 
 def test_a_late_order_recreates_nothing(tmp_path: Path) -> None:

@@ -10,10 +10,10 @@ from tests.workers.make import NOW, change_group, ended, group, rank, ranks_seen
 from workers.agent.coordinator_state import Kept, StateKeeper
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, RestoreOrder, Unfit
 from workers.contract.messages import CheckpointRecord
-from workers.policy.group import Stage
-from workers.policy.group_state import EndRequest
+from workers.policy.model.group import Stage
+from workers.policy.model.group_state import EndRequest
+from workers.policy.model.saved_group import SavedGroup
 from workers.policy.restart import decide_group
-from workers.policy.saved_group import SavedGroup
 
 
 def test_everything_comes_back_as_it_was(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from workers.agent.actor import Agent
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["write_exec", "read_exec", "end_exec"])
 def test_the_server_passes_arguments_by_name(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    from orchestrator.adapters.ray import groups
+    from orchestrator.adapters.ray.driver import groups
 
     _, *names = inspect.getfullargspec(getattr(Agent, method)).args
     agent = SimpleNamespace(**{method: SimpleNamespace(remote=lambda **arguments: arguments)})

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.process_tree import os_state
-from keepstep.rank.mask import EchoStream, Mask
+from keepstep.common.validation.secret_masking import EchoStream, Mask
+from keepstep.system.process_tree import os_state
 from tests.workers.local_agents import SCRIPT, Led, led, led_spec
-from workers.agent import execs
 from workers.agent.actor import Agent
+from workers.agent.ranks import execs
 from workers.contract.execs import ExecInput, ExecOrder, Terminal
 from workers.contract.orders import (
     Close,

@@ -15,8 +15,9 @@ import pytest
 from keepstep.accelerators import vendors
 from keepstep.accelerators.vendors import AMD, NVIDIA, Vendor
 from tests.workers.local_agents import Led, led, led_spec
-from workers.agent import generations, gpu_memory
-from workers.agent.gpu_memory import gpus_of_job
+from workers.agent import generations
+from workers.agent.ranks import gpu_memory
+from workers.agent.ranks.gpu_memory import gpus_of_job
 from workers.contract.messages import FailureClass
 
 ENDED = 2**22 + 1  # no process has this pid

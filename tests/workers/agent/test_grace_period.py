@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.process_tree import descendants
+from keepstep.system.process_tree import descendants
 from tests.workers.launcher_process import lives, wait_end
 from tests.workers.local_ranks import ranked
 from workers.contract.messages import RankReport
 from workers.evidence.stacks import take_stacks
-from workers.policy.hangs import Silence, judge_hang
-from workers.policy.verdict import Verdict, judge
+from workers.policy.diagnosis.hang_proof import Silence, judge_hang
+from workers.policy.diagnosis.verdict import Verdict, judge
 
 SAVES = r"""
 import os, signal, sys, time

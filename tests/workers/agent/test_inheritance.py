@@ -11,7 +11,7 @@ import pytest
 
 from keepstep.protocol.report import Source
 from tests.workers.local_agents import led_spec
-from workers.agent.inheritance import Inheritance
+from workers.agent.state.inheritance import Inheritance
 from workers.contract.agent_messages import Lineage
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.cli import changes
-from keepstep.client.variables import MAX_INSERTED, Expansion
+from keepstep.cli import spec_overrides
+from keepstep.common.validation.env_expansion import MAX_INSERTED, Expansion
 from keepstep.reasons import EventReason
 from tests.workers.local_agents import SCRIPT, led, led_spec
 from workers.contract.execs import ExecOrder
@@ -54,7 +54,7 @@ def test_variables_that_repeat_each_other_stay_small() -> None:
 
 def test_a_value_from_the_users_shell_is_not_expanded_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PRICE", "$A")
-    assert changes.read(["env.PRICE", "secrets.PRICE"]) == {"env.PRICE": "$$A", "secrets.PRICE": "$A"}
+    assert spec_overrides.read(["env.PRICE", "secrets.PRICE"]) == {"env.PRICE": "$$A", "secrets.PRICE": "$A"}
 
 
 @pytest.mark.slow

@@ -9,8 +9,8 @@ import pytest
 
 from workers.agent import leader as leading
 from workers.agent.leader import Leader
-from workers.agent.ray_settings import RAYLET_PID
 from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK
+from workers.system.ray_settings import RAYLET_PID
 
 
 @pytest.mark.parametrize("marks", [(), (CLUSTER_MARK,), (CLUSTER_MARK, JOINABLE_MARK)])

@@ -13,12 +13,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from keepstep.snapshot.neighbor import MAX_BYTES, InboxAddress, Neighbor
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
-from workers.agent import links
-from workers.state.copies import copies, keep_own
-from workers.state.inbox import Inbox
-from workers.state.port import Port
+from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.writing.neighbor import MAX_BYTES, Neighbor
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from workers.network import link_probes
+from workers.replication.copies import copies, keep_own
+from workers.replication.inbox import Inbox
+from workers.replication.peer_server import Port
 from workers.system.processes import CLUSTER_MARK
 
 PLACE = RankPosition(rank=1, world_size=2, local_rank=0, local_world_size=1, generation=3)
@@ -147,7 +149,7 @@ def test_training_does_not_wait_for_a_neighbor(tmp_path: Path, neighbor: str) ->
 
 def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch) -> None:
     now = [0.0]
-    monkeypatch.setattr(links, "seconds_since_boot", lambda: now[0])
+    monkeypatch.setattr(link_probes, "seconds_since_boot", lambda: now[0])
 
     def broken_after(seconds: float, restart_is_cheap: bool = False) -> list[float]:
         now[0] += seconds
@@ -155,7 +157,7 @@ def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch
         time.sleep(0.02)  # for the kernel's handshake
         return [link.silent_s for link in watched.broken()]
 
-    watched = links.Links("auto")
+    watched = link_probes.Links("auto")
     with socket.create_server(("127.0.0.1", 0)) as stalled:  # accepts nothing
         address = stalled.getsockname()
         watched.connect([InboxAddress(*address, "token")])
@@ -168,10 +170,10 @@ def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch
 
 def test_no_link_of_the_built_in_cluster_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(CLUSTER_MARK, "a cluster")
-    monkeypatch.setattr(links, "seconds_since_boot", itertools.count(step=1000).__next__)
+    monkeypatch.setattr(link_probes, "seconds_since_boot", itertools.count(step=1000).__next__)
     with socket.socket() as refuses:
         refuses.bind(("127.0.0.1", 0))
-        for watched in (links.Links("auto"), links.Links(1.0)):
+        for watched in (link_probes.Links("auto"), link_probes.Links(1.0)):
             watched.connect([InboxAddress(*refuses.getsockname(), "token")])
             for restart_is_cheap in (False, False, True):
                 watched.probe(restart_is_cheap)

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.client.commands import words
+from keepstep.command.command_line import words
+from keepstep.protocol.rank_config import RankPosition
 from keepstep.rank.claim import rank_mismatch
-from keepstep.snapshot.writer import RankPosition
 from tests.workers.agent.shell_jobs import run_job
 from tests.workers.local_ranks import ranked
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.verdict import judge
-from workers.policy.watching import settled
+from workers.policy.diagnosis.rank_progress import settled
+from workers.policy.diagnosis.verdict import judge
 
 STARTS = "import keepstep\nrun = keepstep.start('plain')\nprint('started', run.rank, 'of', run.world_size, flush=True)\n"
 FORKS = """
@@ -72,7 +72,7 @@ torch.multiprocessing.start_processes(train, nprocs=2, start_method="fork")
 """
 LAUNCHES = """
 import os, sys
-from keepstep.rank.nested_launch import run_rank_process
+from keepstep.integrations.nested_launch import run_rank_process
 run_rank_process(sys.argv[1:], os.environ)
 """
 exhaustive = partial(pytest.param, marks=pytest.mark.exhaustive)

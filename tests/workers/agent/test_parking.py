@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.adapters.ray.node_drain import park_snapshots, putting_back
+from orchestrator.adapters.ray.cluster.node_drain import park_snapshots, putting_back
 from tests.users import needs_root
-from workers.agent.inheritance import Inheritance
-from workers.agent.parking import SnapshotParking
+from workers.agent.state.inheritance import Inheritance
+from workers.agent.state.parking import SnapshotParking
 from workers.system.processes import AGENT_MARK, CLUSTER_MARK, MARK
 from workers.system.unix_users import of_user
 
@@ -77,8 +77,8 @@ def test_a_sparse_file_takes_neither_the_disk_nor_the_time_of_other_jobs(shm: Pa
 
 
 def test_small_files_cannot_fill_the_disk(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.agent.parking.FREE_SHARE", 1.0)
-    monkeypatch.setattr("workers.agent.parking.CHUNK_BYTES", 1000)
+    monkeypatch.setattr("workers.agent.state.parking.FREE_SHARE", 1.0)
+    monkeypatch.setattr("workers.agent.state.parking.CHUNK_BYTES", 1000)
     folder, parking = keep(shm, os.geteuid()), SnapshotParking("n0", shm, tmp_path)
     for name in "ab":
         (folder / name).write_bytes(bytes(999))
@@ -100,7 +100,7 @@ def test_another_users_folder_of_the_same_name_displaces_nothing(shm: Path, tmp_
 
 @pytest.mark.parametrize(("parent", "parked"), [("sh", 1), ("raylet", 0)])
 def test_only_a_living_node_prevents_the_copy(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, parent: str, parked: int) -> None:
-    monkeypatch.setattr("orchestrator.adapters.ray.node_drain.RANKS_END_S", 0)
+    monkeypatch.setattr("orchestrator.adapters.ray.cluster.node_drain.RANKS_END_S", 0)
     folder = keep(shm, os.geteuid()).rename(shm / f"{KEY}.0@{os.getpid()}")
     parking, said = SnapshotParking("n0", shm, tmp_path), list[str]()
     (tmp_path / parent).symlink_to("/bin/sh")

@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.report import RankPhase, Source
-from keepstep.snapshot.slots import headers, holdings
+from keepstep.snapshot.formats.slots import headers, holdings
 from tests.keepstep.peer_nodes import flip
 from tests.workers.local_agents import led, led_spec
-from workers.agent import snapshot_survey
 from workers.agent.actor import Agent
+from workers.agent.state import snapshot_survey
 from workers.contract.agent_messages import Fetch, RestoreOrder
 from workers.contract.orders import FetchParts
-from workers.policy.actions import AllowRestore
+from workers.policy.model.actions import AllowRestore
 
 pytestmark = pytest.mark.slow
 

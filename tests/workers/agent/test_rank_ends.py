@@ -9,9 +9,9 @@ import pytest
 
 from keepstep.accelerators.error_texts import ABORTED_BY_GLOO
 from keepstep.frameworks.registry import ABORTED_BY_JAX
-from keepstep.snapshot.slots import holdings
+from keepstep.snapshot.formats.slots import holdings
 from tests.workers.local_ranks import ranked
-from workers.policy.verdict import secondary
+from workers.policy.diagnosis.verdict import secondary
 
 ENDS = """
 import sys

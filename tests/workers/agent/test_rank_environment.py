@@ -15,10 +15,10 @@ from keepstep.accelerators.vendors import listed_gpus
 from keepstep.protocol.rank_config import read_environment
 from keepstep.protocol.report import Source
 from tests.workers.make import GENERATION, NOTHING, order, spec
-from workers.agent.network_interface import interface_of
-from workers.agent.rank_environment import launcher_environment, rank_environment
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import Origin
+from workers.launchers.rank_environment import launcher_environment, rank_environment
+from workers.network.interfaces import interface_of
 
 TORCHRUN = {
     "RANK": "3",

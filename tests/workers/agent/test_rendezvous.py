@@ -11,8 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from keepstep.launcher.process_tree import descendants
 from keepstep.protocol.report import Source
+from keepstep.system.process_tree import descendants
 from tests.workers.local_ranks import Ranked, ranked
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def time_to_import_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     """Unlike that of a PyTorch job, the launcher of these tests has not imported it yet."""
-    monkeypatch.setattr("workers.agent.rendezvous.OPEN_TIMEOUT_S", 120.0)
+    monkeypatch.setattr("workers.agent.ranks.rendezvous.OPEN_TIMEOUT_S", 120.0)
 
 
 def listener(one: Ranked, port: int) -> int:

@@ -13,9 +13,9 @@ import xxhash
 
 import keepstep
 from tests.workers.local_ranks import ranked
-from workers.agent.restore_tester import RestoreTester
-from workers.agent.warm_launchers import WarmLauncher
+from workers.agent.state.restore_tester import RestoreTester
 from workers.checkpoint.writer import commit, write_share
+from workers.launchers.warm_launchers import WarmLauncher
 from workers.preparation.runtime import Runtime
 
 pytestmark = pytest.mark.slow

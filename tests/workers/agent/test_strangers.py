@@ -16,12 +16,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from keepstep.common.network.untrusted_peers import MAX_NOTES, report, report_strangers_at, stranger, trust
 from keepstep.launcher.store_gate import STORE_HOST
 from keepstep.protocol.notes import notes
 from keepstep.protocol.report import Source
-from keepstep.rank import connections
-from keepstep.rank.connections import end_of, was_reset
-from keepstep.rank.strangers import MAX_NOTES, report, report_strangers_at, stranger, trust
+from keepstep.system import tcp_sockets
+from keepstep.system.tcp_sockets import end_of, was_reset
 from tests.users import NOBODY, needs_root
 from tests.workers.local_ranks import Ranked, ranked
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
@@ -58,7 +58,7 @@ def test_who_has_connected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sock
     if ":" in listens and not Path("/proc/net/if_inet6").exists():
         pytest.skip("this machine has no IPv6")
     if not sock_diag:
-        monkeypatch.setattr(connections, "_has_sock_diag", lambda: False)
+        monkeypatch.setattr(tcp_sockets, "_has_sock_diag", lambda: False)
     with socket.socket(socket.AF_INET6 if ":" in listens else socket.AF_INET) as listener:
         listener.bind((listens, 0))
         listener.listen()
@@ -133,8 +133,8 @@ def test_a_stranger_at_a_port_without_a_gate_is_reported(tmp_path: Path) -> None
 
 def test_every_address_of_this_machine_is_its_own() -> None:
     mine = [one.address for card in psutil.net_if_addrs().values() for one in card if one.family == socket.AF_INET]
-    assert all(connections.is_own_address(ip_address(address)) for address in (*mine, "127.3.2.1"))
-    assert not connections.is_own_address(ip_address("203.0.113.77"))
+    assert all(tcp_sockets.is_own_address(ip_address(address)) for address in (*mine, "127.3.2.1"))
+    assert not tcp_sockets.is_own_address(ip_address("203.0.113.77"))
 
 
 def test_strangers_cannot_flood_the_events(tmp_path: Path) -> None:
@@ -226,8 +226,8 @@ def test_another_user_at_the_port_of_gloo_is_cut_off_before_the_script_gets_its_
             with connected("127.0.0.1", port):
                 (one.work / "go").touch()
                 await one.until(lambda: all("weights 42.0" in log(one, rank) for rank in (0, 1)))
-                theirs = [each for each in connections.tcp_sockets() if each.user == NOBODY and each.remote[1] == port]
-                assert [each.state == connections.ESTABLISHED for each in theirs] in ([False], [])
+                theirs = [each for each in tcp_sockets.tcp_sockets() if each.user == NOBODY and each.remote[1] == port]
+                assert [each.state == tcp_sockets.ESTABLISHED for each in theirs] in ([False], [])
             cut = "connected to the port of a process group. KeepStep cut the connection before the rank sent any state"
             assert strangers(one) == [f"user {NOBODY} of this machine {cut}"]
 

@@ -6,9 +6,9 @@ import socket
 
 import pytest
 
-from workers.agent import tcp_ports
-from workers.agent.network_interface import interface_of
-from workers.agent.tcp_ports import BLOCK, FIRST, OUTGOING, PortBlock, ReservedPorts, blocks
+from workers.network import tcp_ports
+from workers.network.interfaces import interface_of
+from workers.network.tcp_ports import BLOCK, FIRST, OUTGOING, PortBlock, ReservedPorts, blocks
 
 HOST = "127.0.0.1"
 

@@ -9,21 +9,21 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.process_tree import os_state
 from keepstep.protocol.report import Source
+from keepstep.system.process_tree import os_state
 from tests.workers.local_ranks import ranked
 from tests.workers.make import NOW, ended, group, look, rank, short, spec, status
-from workers.agent import launcher_client
 from workers.agent.coordinator_state import StateKeeper
-from workers.agent.working_dir import missing
+from workers.agent.ranks import launcher_client
 from workers.checkpoint.catalog import clear_staged
 from workers.contract.agent_messages import LaunchOrder, RestoreOrder
 from workers.contract.messages import FailureClass, Outcome
 from workers.contract.secrets import Secrets
-from workers.policy.ending import STOP_LIMIT_S
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
+from workers.policy.model.saved_group import SavedGroup
 from workers.policy.restart import FILES_S, decide_group
-from workers.policy.saved_group import SavedGroup
+from workers.policy.shutdown import STOP_LIMIT_S
+from workers.preparation.working_dir import missing
 
 SLEEPS = "import time\ntime.sleep(600)\n"
 

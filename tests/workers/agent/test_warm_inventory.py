@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.users import needs_root
-from workers.agent import warm_inventory
-from workers.agent.warm_inventory import trim_launchers
+from workers.launchers import warm_inventory
+from workers.launchers.warm_inventory import trim_launchers
 
 UID = 65534
 HOLDS_LOCK = """

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.launcher.warm_rules import JOB_MARKS, WarmState, passed_as_arguments, refusal, to_end, to_start
+from keepstep.launcher.warm.rules import JOB_MARKS, WarmState, passed_as_arguments, refusal, to_end, to_start
 from tests.workers.make import spec
-from workers.agent.rank_environment import launcher_environment, node_environment
+from workers.launchers.rank_environment import launcher_environment, node_environment
 from workers.system.processes import AGENT_MARK, MARK
 
 EARLY = "MKL_NUM_THREADS OMP_PROC_BIND KMP_AFFINITY LD_PRELOAD PYTHONPATH TF_USE_LEGACY_KERAS XLA_FLAGS JAX_ENABLE_X64 CUDA_HOME TORCH_LOGS"

@@ -14,9 +14,9 @@ from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage
 from tests.workers.make import GENERATION, order, silent
-from workers.agent import watched_rank
-from workers.agent.rank_reports import Window, urgent
-from workers.agent.watched_rank import WatchedRank
+from workers.agent.ranks import watched_rank
+from workers.agent.ranks.rank_reports import Window, urgent
+from workers.agent.ranks.watched_rank import WatchedRank
 
 
 @pytest.fixture

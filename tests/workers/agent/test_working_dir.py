@@ -11,10 +11,10 @@ import fsspec
 import pytest
 
 from tests.users import needs_root
-from workers.agent import working_dir
-from workers.agent.working_dir import prepare, saved_folder
-from workers.checkpoint.storage import local_path, open_folder
+from workers.preparation import working_dir
 from workers.preparation.context import CannotPrepare, UnusableJob
+from workers.preparation.working_dir import prepare, saved_folder
+from workers.storage.folders import local_path, open_folder
 
 
 @pytest.fixture

@@ -7,17 +7,17 @@ from typing import Any
 
 import pytest
 
-from keepstep.snapshot.format import FOLDER, MANIFEST, NodeShare, folder_name
+from keepstep.snapshot.formats.checkpoint_format import FOLDER, MANIFEST, NodeShare, folder_name
 from tests.workers.make import rank, spec, status
 from workers.checkpoint import catalog
-from workers.checkpoint.owner import OWNER, Fenced, FolderOwner, claim, read_owner
-from workers.checkpoint.storage import LocalFolder
 from workers.checkpoint.writer import commit
 from workers.contract.agent_messages import AgentStatus, CheckpointFound
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import CheckpointRecord
 from workers.coordinator.checkpoint_listing import read_catalog
-from workers.policy.checkpoint_schedule import common_pin
+from workers.policy.checkpoints.schedule import common_pin
+from workers.storage.folders import LocalFolder
+from workers.storage.owner import OWNER, Fenced, FolderOwner, claim, read_owner
 
 
 def node(index: int, pinned: dict[int, int], step: int = 50) -> AgentStatus:

@@ -15,23 +15,23 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.report import Source
-from keepstep.snapshot.format import FOLDER, folder_name
-from keepstep.snapshot.slots import Part
-from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.formats.checkpoint_format import FOLDER, folder_name
+from keepstep.snapshot.formats.slots import Part
+from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import flip_in_slot
 from tests.workers.local_agents import SCRIPT, Led, led, led_spec
 from tests.workers.make import change_group
-from workers.checkpoint import storage as stored
 from workers.checkpoint.catalog import catalog, pin, verify
 from workers.checkpoint.damage import corrupt_byte
-from workers.checkpoint.owner import FolderOwner, claim, read_owner
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.orders import WriteShare
 from workers.coordinator import checkpoint_commit
 from workers.coordinator.checkpoint_listing import read_catalog
-from workers.policy import checkpoint_schedule
-from workers.policy.checkpoint_schedule import save_progress
-from workers.policy.group_state import EndRequest
+from workers.policy.checkpoints import schedule
+from workers.policy.checkpoints.schedule import save_progress
+from workers.policy.model.group_state import EndRequest
+from workers.storage import folders as stored
+from workers.storage.owner import FolderOwner, claim, read_owner
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +43,7 @@ def parts(storage: Path) -> list[str]:
 @pytest.fixture(autouse=True)
 def keep_only_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
     """These tests need to know which checkpoint goes next. ``test_retention.py`` covers the older ones."""
-    monkeypatch.setattr("workers.policy.checkpoint_retention.OLDER", (0, 0, 0))
+    monkeypatch.setattr("workers.policy.checkpoints.retention.OLDER", (0, 0, 0))
 
 
 def test_a_checkpoint_is_committed_tried_and_checked(tmp_path: Path) -> None:
@@ -122,10 +122,10 @@ def test_the_one_that_is_being_restored_outlives_retention(tmp_path: Path) -> No
 
 
 def test_by_time_at_the_interval_that_cost_and_failures_ask_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checkpoint_schedule, "LEAD_HEARTBEATS", 0.2)
-    monkeypatch.setattr("workers.policy.checkpoint_interval.FIRST_S", 0.2)
-    monkeypatch.setattr("workers.policy.checkpoint_interval.LEAST_S", 0.1)
-    monkeypatch.setattr("workers.policy.checkpoint_interval.PRIOR_S", 0.5)
+    monkeypatch.setattr(schedule, "LEAD_HEARTBEATS", 0.2)
+    monkeypatch.setattr("workers.policy.checkpoints.interval.FIRST_S", 0.2)
+    monkeypatch.setattr("workers.policy.checkpoints.interval.LEAST_S", 0.1)
+    monkeypatch.setattr("workers.policy.checkpoints.interval.PRIOR_S", 0.5)
 
     async def run() -> None:
         async with led(led_spec(tmp_path, every_seconds="auto")) as group:
@@ -139,7 +139,7 @@ def test_by_time_at_the_interval_that_cost_and_failures_ask_for(tmp_path: Path, 
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint_commit, "STALL_S", 1.0)
     monkeypatch.setattr(checkpoint_commit, "PROGRESS_CHECK_S", 0.05)
-    monkeypatch.setattr(checkpoint_schedule, "RETRY_S", 0.02)
+    monkeypatch.setattr(schedule, "RETRY_S", 0.02)
     monkeypatch.setattr(stored, "_create", _into_a_pipe_where_there_is_one)
 
 

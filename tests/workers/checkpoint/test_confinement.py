@@ -13,10 +13,10 @@ import pytest
 
 from tests.users import NOBODY, needs_root
 from tests.workers.make import spec
-from workers.checkpoint.storage import LocalFolder, Untrusted
 from workers.files.outputs import BadOutput, list_outputs
 from workers.logs.parts import PART_BYTES, LogParts
 from workers.logs.retention import remove_old
+from workers.storage.folders import LocalFolder, Untrusted
 from workers.system.descriptors import FOLDER_HANDLE, closing, walk_bottom_up
 from workers.system.file_rights import FileUser, file_rights_of
 from workers.system.unix_users import hand_over

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.workers.make import ended
-from workers.checkpoint.outcome import LAST_REPORT, read_last_report, write_last_report
 from workers.contract.messages import GroupPhase, GroupReport, NodeReport, Outcome
+from workers.storage.outcome import LAST_REPORT, read_last_report, write_last_report
 
 
 def test_it_counts_only_for_its_own_attempt(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from keepstep.reasons import Reason
-from workers.checkpoint.outcome import read_outcome, write_outcome
 from workers.contract.messages import Outcome, RunEnded
+from workers.storage.outcome import read_outcome, write_outcome
 
 
 @pytest.mark.parametrize(("at", "valid"), [(1.8e9, True), (None, True), (1e30, False), (-1e30, False)])

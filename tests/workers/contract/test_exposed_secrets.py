@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from keepstep.client.exposed_secrets import exposed, has_url_secret
+from keepstep.common.validation.secret_detection import exposed, has_url_secret
 from tests.machine_speed import limit_cpu_time
 
 

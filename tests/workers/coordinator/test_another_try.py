@@ -10,7 +10,7 @@ import pytest
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.contract.messages import GroupReport
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
 
 pytestmark = pytest.mark.slow
 

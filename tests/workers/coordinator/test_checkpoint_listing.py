@@ -12,14 +12,14 @@ import pytest
 from keepstep.reasons import Reason
 from tests.workers.make import GENERATION, NOW, group, spec
 from workers.checkpoint.catalog import CheckpointRef, mark_abandoned
-from workers.checkpoint.owner import Fenced
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, Unfit
 from workers.contract.messages import CheckpointRecord, Origin, Outcome, RunEnded
 from workers.contract.protection import ProtectionState, Rollback
 from workers.coordinator import checkpoint_listing as listings
 from workers.coordinator.checkpoint_listing import Listing, read_catalog
 from workers.policy.accounting import timesheet
-from workers.policy.group import Group, Stage
+from workers.policy.model.group import Group, Stage
+from workers.storage.owner import Fenced
 
 FOUND = (CheckpointFound("/c/30", 30),)
 ASKED = group(Stage.LOCATING, NOW)

@@ -12,10 +12,9 @@ from typing import Any
 import pytest
 from ray.exceptions import ActorDiedError
 
-from keepstep.snapshot.format import NodeShare
+from keepstep.snapshot.formats.checkpoint_format import NodeShare
 from tests.workers.make import GENERATION, spec
 from workers.checkpoint.catalog import catalog
-from workers.checkpoint.storage import LocalFolder
 from workers.checkpoint.writer import Abandoned, commit
 from workers.contract.messages import CheckpointRecord
 from workers.contract.orders import (
@@ -26,17 +25,8 @@ from workers.contract.orders import (
 )
 from workers.coordinator import checkpoint_commit
 from workers.coordinator.checkpoint_tasks import CheckpointTasks
-from workers.policy.checkpoint_actions import (
-    Failed,
-    Prune,
-    Pruned,
-    ReadBack,
-    Result,
-    SaveCheckpoint,
-    Saved,
-    Task,
-    TryRestore,
-)
+from workers.policy.model.checkpoint_actions import Failed, Prune, Pruned, ReadBack, Result, SaveCheckpoint, Saved, Task, TryRestore
+from workers.storage.folders import LocalFolder
 
 SHARE = NodeShare(0, 1, [0], [], "")
 SAVE = SaveCheckpoint(GENERATION, 40)

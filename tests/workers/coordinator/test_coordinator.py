@@ -17,7 +17,7 @@ from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import GroupPhase, StaleServer
 from workers.contract.secrets import Secrets
 from workers.coordinator.arguments import cut, joined
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
 from workers.system import clock
 
 if TYPE_CHECKING:

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from keepstep.snapshot.tree import LeafSpec
+from keepstep.state.tree import LeafSpec
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import coordinated
 from workers.checkpoint.writer import nan_bytes
 from workers.contract.messages import GroupReport, Outcome
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
 
 TYPO = """
 import numpy as np

@@ -12,30 +12,30 @@ from typing import Any
 import pytest
 
 from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.peer_address import InboxAddress
 from keepstep.protocol.report import RankPhase
-from keepstep.snapshot.neighbor import InboxAddress
 from tests.workers.local_agents import led, led_spec
 from tests.workers.make import GENERATION, NOTHING, NOW, VICTIM, group, look, rank, spec, status
 from workers.agent.coordinator_state import Kept, StateKeeper
-from workers.agent.rank_reports import urgent
+from workers.agent.ranks.rank_reports import urgent
 from workers.contract.agent_messages import LaunchOrder, Link
 from workers.contract.messages import NodePlace, Outcome
 from workers.contract.orders import Adopt, LaunchRanks
-from workers.coordinator import shell
-from workers.coordinator.shell import FIND_S, KEEPERS, Shell, patience
-from workers.policy.actions import StopRanks, Unstage
-from workers.policy.checkpoint_schedule import step_ahead
-from workers.policy.group import Stage
-from workers.policy.lost_nodes import losses
-from workers.policy.observation import AgentSeen, Observation
+from workers.coordinator import decision_loop
+from workers.coordinator.decision_loop import FIND_S, KEEPERS, Shell, patience
+from workers.policy.checkpoints.schedule import step_ahead
+from workers.policy.membership.lost_nodes import losses
+from workers.policy.model.actions import StopRanks, Unstage
+from workers.policy.model.group import Stage
+from workers.policy.model.observation import AgentSeen, Observation
+from workers.policy.model.saved_group import Found, SavedGroup
 from workers.policy.restart import decide_group
-from workers.policy.saved_group import Found, SavedGroup
 
 
 @pytest.fixture
 def bench(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     monkeypatch.syspath_prepend(str(Path(__file__).parents[3] / "benchmarks"))
-    monkeypatch.setattr(shell, "BOOKS_S", math.inf)
+    monkeypatch.setattr(decision_loop, "BOOKS_S", math.inf)
     return __import__("coordinator")
 
 

@@ -8,7 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.writing.writer import SnapshotWriter
 from workers.checkpoint.catalog import verify
 from workers.checkpoint.writer import commit, write_share
 from workers.contract.agent_messages import CheckpointProblem, Unfit

@@ -10,7 +10,7 @@ from pathlib import Path
 import fsspec
 import pytest
 
-from orchestrator.core.group_spec import group_spec, roots
+from orchestrator.core.lifecycle.group_spec import group_spec, roots
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.orchestrator.make import attempt, job, spec
 from tests.workers.local_agents import led_spec

@@ -18,13 +18,13 @@ from safetensors.numpy import load_file
 from orchestrator.adapters.storage import logs
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.errors import Unavailable
-from orchestrator.jobs.files import JobFiles
+from orchestrator.services.jobs.results.files import JobFiles
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group, coordinated
-from workers.agent import working_dir
 from workers.contract.messages import GroupReport, Outcome
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
+from workers.preparation import working_dir
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from workers.checkpoint.catalog import catalog
 from workers.checkpoint.damage import corrupt_byte
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import Grant, Vacate
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
 
 pytestmark = pytest.mark.slow
 
@@ -82,7 +82,7 @@ def test_only_the_first_preemption_repeats_a_step(tmp_path: Path, monkeypatch: p
 
 def test_the_state_before_a_resume_that_differs_outlives_its_attempt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     spec = led_spec(tmp_path, env={"FORGETS": "1"}, keep_last=2, every_steps=7)
-    monkeypatch.setattr("workers.policy.checkpoint_retention.OLDER", (0, 0, 0))  # or it might stay as one of these
+    monkeypatch.setattr("workers.policy.checkpoints.retention.OLDER", (0, 0, 0))  # or it might stay as one of these
 
     async def run() -> None:
         async with coordinated(spec, monkeypatch, SCRIPT) as group:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.workers.local_ranks import ranked
 from workers.evidence.stacks import take_stacks
-from workers.policy.hangs import Activity, activity, is_certain
+from workers.policy.diagnosis.hang_proof import Activity, activity, is_certain
 
 pytestmark = pytest.mark.slow
 

@@ -16,15 +16,15 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.report import Source
-from keepstep.snapshot.cgroups import ROOT
+from keepstep.system.cgroups import ROOT
 from tests.workers.local_ranks import ranked
 from workers.contract.agent_messages import LaunchOrder, RankStacks, RestoreOrder
 from workers.contract.messages import FailureClass
+from workers.evidence.liveness import cpu_seconds
 from workers.evidence.out_of_memory import watch_memory
-from workers.evidence.signs_of_life import cpu_seconds
 from workers.evidence.stacks import take_stacks
-from workers.policy.hangs import Silence, judge_hang
-from workers.policy.verdict import Verdict, judge
+from workers.policy.diagnosis.hang_proof import Silence, judge_hang
+from workers.policy.diagnosis.verdict import Verdict, judge
 from workers.system.disks import describe_full_disks
 
 SILENT = Silence(12.0, 0.0, 10.0, "timeouts.hang_s")
@@ -342,7 +342,7 @@ def test_the_oom_drill_is_a_true_kill_by_the_kernel(tmp_path: Path, small_cgroup
 
 @pytest.mark.slow
 def test_the_oom_drill_says_so_where_it_cannot_have_a_cgroup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keepstep.snapshot.cgroups.ROOT", tmp_path / "none")
+    monkeypatch.setattr("keepstep.system.cgroups.ROOT", tmp_path / "none")
     said, verdict = drilled(tmp_path, "oom")
     assert "it raises MemoryError instead" in said
     assert (verdict.kind, verdict.cause, verdict.drill) == (FailureClass.OUT_OF_MEMORY, "exception", "oom")

@@ -15,24 +15,25 @@ from pathlib import Path
 import fsspec
 import pytest
 
-from keepstep.snapshot.tree import StateError
+from keepstep.state.tree import StateError
 from orchestrator.adapters.storage import logs
 from orchestrator.errors import Refused
-from orchestrator.jobs.files import JobFiles
+from orchestrator.services.jobs.results.files import JobFiles
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers import make
 from tests.workers.local_agents import NO_SECRETS, led_spec
 from tests.workers.local_group import Actor, Group
-from workers.agent import job_files, working_dir
 from workers.agent.actor import Agent
-from workers.checkpoint.storage import RemoteFolder, Untrusted, open_folder
+from workers.agent.files import job_files
 from workers.contract.messages import Outcome
 from workers.contract.orders import PrepareFiles
 from workers.files.index import files_folder
 from workers.files.mirror import Mirror
-from workers.logs import remote
-from workers.policy.group import Stage
+from workers.logs import object_store
+from workers.policy.model.group import Stage
 from workers.policy.restart import decide_group
+from workers.preparation import working_dir
+from workers.storage.folders import RemoteFolder, Untrusted, open_folder
 from workers.system import processes
 
 pytestmark = pytest.mark.slow
@@ -150,9 +151,9 @@ def test_an_abandoned_write_leaves_the_object_as_it_was(s3_url: str, size: int) 
 
 
 def test_a_log_is_followed_across_parts_and_keeps_its_end(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote, "SMALL_PART_BYTES", 60)
-    monkeypatch.setattr(remote, "KEPT_PARTS", 2)
-    log, position, followed = remote.RemoteParts(s3_url, Path("logs/a1/g0/rank-0.log")), None, b""
+    monkeypatch.setattr(object_store, "SMALL_PART_BYTES", 60)
+    monkeypatch.setattr(object_store, "KEPT_PARTS", 2)
+    log, position, followed = object_store.RemoteParts(s3_url, Path("logs/a1/g0/rank-0.log")), None, b""
     for number in range(8):
         log.write(b"line %d\n" % number, 0, number + 1)
         log.upload(tick)
@@ -160,7 +161,7 @@ def test_a_log_is_followed_across_parts_and_keeps_its_end(s3_url: str, monkeypat
         position, followed = chunk.position(len(chunk.data)), followed + chunk.data
         assert logs.times(parts, [logs.size(parts)]) == [number + 1]
     assert followed == b"".join(b"line %d\n" % number for number in range(8))
-    assert logs.read(parts, None, 1000).data == remote.DROPPED + followed[-4 * 7 :]
+    assert logs.read(parts, None, 1000).data == object_store.DROPPED + followed[-4 * 7 :]
 
 
 def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -231,7 +232,7 @@ def test_a_name_cannot_leave_its_folder_in_a_store_that_resolves_dots(tmp_path: 
 
 
 def test_the_server_reads_a_limited_amount_of_indexes(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.jobs.files.INDEXES_BYTES", 1 << 20, raising=False)
+    monkeypatch.setattr("orchestrator.services.jobs.results.files.INDEXES_BYTES", 1 << 20, raising=False)
     for name in ("a.json", "b.json"):
         assert JobFiles("job-x", s3_url, ()).below() == []
         files_folder(s3_url).write(name, [b'{"versions": {}}'.ljust(600_000)])

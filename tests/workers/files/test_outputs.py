@@ -16,15 +16,15 @@ import xxhash
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group, coordinated
 from tests.workers.make import END, GENERATION, NOW, ended, group, ranks_seen, spec
-from workers.agent import job_files
-from workers.checkpoint.owner import Fenced, FolderOwner, claim
-from workers.checkpoint.storage import LocalFolder
+from workers.agent.files import job_files
 from workers.contract.agent_messages import OutputsResult
 from workers.contract.messages import FailureClass, Outcome
 from workers.files.outputs import BadOutput, read_manifest, store_outputs
 from workers.files.tree import Changed
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
 from workers.policy.restart import decide_group
+from workers.storage.folders import LocalFolder
+from workers.storage.owner import Fenced, FolderOwner, claim
 
 OUTPUTS = {"model": "out/model"}
 TRAINS = group(Stage.TRAINING, training=True, started_at=NOW - 15, given=spec(outputs=OUTPUTS))

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.jobs.files import JobFiles
-from workers.files.named_places import find_named_places
+from orchestrator.services.jobs.results.files import JobFiles
+from workers.files.external_paths import find_named_places
 from workers.files.overwrites import QUICK_BYTES, OverwriteGuard
 from workers.files.script_files import GB, UNPACKED, ScriptFiles
 

@@ -13,12 +13,12 @@ import pytest
 from pydantic import ValidationError
 from safetensors.numpy import save
 
-from keepstep.client.commands import add_arguments, words
-from keepstep.file_formats import is_whole
-from orchestrator.core.spec import JobSpec
+from keepstep.command.command_line import add_arguments, words
+from keepstep.common.file_formats import is_whole
+from orchestrator.core.spec.job_spec import JobSpec
 from workers.files.checkpoint_watch import FOLDER_SETTLES_S, STALE_S, CheckpointWatch
 from workers.files.open_files import OpenFileLists
-from workers.files.own_checkpoints import Choice, OwnCheckpoints
+from workers.files.script_checkpoints import Choice, OwnCheckpoints
 from workers.files.script_files import UNPACKED, ScriptFiles
 from workers.files.tree import Changed
 

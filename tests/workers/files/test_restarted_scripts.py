@@ -11,17 +11,17 @@ from typing import Any
 
 import pytest
 
-from keepstep.client.commands import words
-from orchestrator.jobs.files import JobFiles
+from keepstep.command.command_line import words
+from orchestrator.services.jobs.results.files import JobFiles
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
 from tests.workers.local_agents import led_spec
 from tests.workers.local_group import Group
-from workers.agent import job_files
-from workers.agent.working_dir import home_of
-from workers.checkpoint.storage import open_folder
+from workers.agent.files import job_files
 from workers.contract.group_spec import ResumePolicy
 from workers.contract.messages import Outcome
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
+from workers.preparation.working_dir import home_of
+from workers.storage.folders import open_folder
 
 pytestmark = pytest.mark.slow
 
@@ -194,7 +194,7 @@ def test_a_later_training_without_snapshots_gets_the_arguments(jobs: Jobs) -> No
     script = """
 import keepstep
 from keepstep.protocol.protection import LATER_LOOP
-from keepstep.rank.protection import step_down
+from keepstep.rank.step_down import step_down
 run = keepstep.start()
 state = run.restore(state={"w": 1}).state
 assert (run.steps, sys.argv[1:]) == (generation, ["--continue"] * generation)

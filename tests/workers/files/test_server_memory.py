@@ -13,12 +13,12 @@ from unittest.mock import patch
 import pytest
 import xxhash
 
-from keepstep.snapshot.format import MANIFEST, FileEntry, Manifest, frozen_file, manifest_bytes, rank_file
+from keepstep.snapshot.formats.checkpoint_format import MANIFEST, FileEntry, Manifest, frozen_file, manifest_bytes, rank_file
 from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
 from orchestrator.errors import Refused, Unavailable
-from orchestrator.jobs.files import JobFiles
+from orchestrator.services.jobs.results.files import JobFiles
 from workers.checkpoint import catalog
-from workers.checkpoint.storage import open_folder
+from workers.storage.folders import open_folder
 
 JOB = "job-sabxcbtsk2jm"
 CHECKPOINT = f"{JOB}/checkpoints/step-000000000020.a1.g0"
@@ -92,7 +92,7 @@ def test_a_forged_index(tmp_path: Path) -> None:
 
 
 def test_long_paths_count_by_their_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orchestrator.jobs.files.LIST_BYTES", 200_000)
+    monkeypatch.setattr("orchestrator.services.jobs.results.files.LIST_BYTES", 200_000)
     for name in ("short", "\U0001f600" + "x" * 250):
         (tmp_path / "work" / name).mkdir(parents=True)
         for number in range(250):
@@ -103,9 +103,9 @@ def test_long_paths_count_by_their_memory(tmp_path: Path, monkeypatch: pytest.Mo
         files.below()
 
 
-@pytest.mark.parametrize("limit", ["catalog.MOST_SCANNED", "storage.LISTING_BYTES"])
+@pytest.mark.parametrize("limit", ["checkpoint.catalog.MOST_SCANNED", "storage.folders.LISTING_BYTES"])
 def test_too_many_folders_are_neither_damage_nor_an_empty_list(large: Path, limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(f"workers.checkpoint.{limit}", 0)
+    monkeypatch.setattr(f"workers.{limit}", 0)
     with pytest.raises(Unavailable, match="remove"):
         StoredCheckpoints().listed(str(large.parents[1]), expected=True)
 

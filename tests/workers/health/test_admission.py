@@ -10,10 +10,10 @@ import pytest
 
 from keepstep.accelerators.vendors import NVIDIA, node_vendor
 from tests.keepstep.snapshot.object_store import s3_url as s3_url  # a fixture
-from workers.checkpoint.storage import open_folder
 from workers.health import admission
 from workers.health.admission import Problem, run_check
 from workers.health.storage_proof import check_storage, respond, respond_in_child
+from workers.storage.folders import open_folder
 
 
 def test_only_versions_that_differ_are_named() -> None:

@@ -9,10 +9,11 @@ import pytest
 
 from keepstep.accelerators import vendors
 from keepstep.accelerators.vendors import AMD, NVIDIA
-from workers.health import devices, tracking
-from workers.health.amdgpu import KFD, QUERIES, GpuProbe, read_memory
-from workers.health.files import load_config
+from workers.health import tracking
+from workers.health.config_files import load_config
 from workers.health.monitor import idle_gpus
+from workers.health.probes import devices
+from workers.health.probes.amdgpu import KFD, QUERIES, GpuProbe, read_memory
 from workers.health.signals import SIGNALS
 
 DEVICE = {

@@ -10,13 +10,13 @@ from random import Random
 
 import pytest
 
-from workers.agent.tcp_ports import PortBlock
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus
 from workers.health.check_runner import LOOPBACK, SOLO_CHECKS, CheckRunner, Rendezvous, agreed
-from workers.health.files import load_config
-from workers.health.isolation import Child
-from workers.health.known_results import CheckFailed, CheckOptions
-from workers.health.pairing import Pair, check_in_pairs
+from workers.health.checks.known_results import CheckFailed, CheckOptions
+from workers.health.checks.pairing import Pair, check_in_pairs
+from workers.health.child_client import Child
+from workers.health.config_files import load_config
+from workers.network.tcp_ports import PortBlock
 from workers.system.processes import SHM_ROOT, TMP_ROOT
 
 CONFIG = load_config()
@@ -66,7 +66,7 @@ def test_a_quick_check_of_several_gpus_includes_their_all_reduce(folder: Path) -
 
 @pytest.mark.slow
 def test_the_work_for_gpus_on_the_cpu() -> None:
-    from workers.health.torch_checks import excused, exercise
+    from workers.health.checks.torch_checks import excused, exercise
 
     assert excused(RuntimeError("CUDA error: no kernel image is available"))["status"] == "skipped"
     with pytest.raises(RuntimeError):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from workers.health.check_runner import CHECKS
-from workers.health.files import EXAMPLES, InvalidFile, load_config, load_recording
+from workers.health.config_files import EXAMPLES, InvalidFile, load_config, load_recording
 from workers.health.recording import Frame, difference, moment, patched
 from workers.health.rules import HealthConfig, Rule
 from workers.health.signals import SIGNALS

@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from keepstep.launcher.process_tree import descendants, os_state
+from keepstep.system.process_tree import descendants, os_state
 from workers.contract.health import HealthReport
-from workers.health.files import EXAMPLES, load_config, load_recording
-from workers.health.memory import Memory, dump, load
+from workers.health.config_files import EXAMPLES, load_config, load_recording
 from workers.health.monitor import NodeMonitor, idle_gpus
+from workers.health.monitor_state import Memory, dump, load
 from workers.health.recording import Recording, moment
 from workers.health.tracking import Onset, State
 
@@ -96,7 +96,7 @@ def test_a_drill_leaves_real_conditions_alone() -> None:
 
 
 def test_a_hanging_child_ends_with_a_killed_monitor() -> None:
-    program = "from workers.health.isolation import Child; c = Child(); c.send('child.play', 0, True); print(flush=True); input()"
+    program = "from workers.health.child_client import Child; c = Child(); c.send('child.play', 0, True); print(flush=True); input()"
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
         parent.stdout.readline()
         (child,) = descendants(parent.pid)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from workers.checkpoint.storage import open_folder
 from workers.health.admission import Problem
 from workers.health.storage_proof import check_pledge, leave_pledge
+from workers.storage.folders import open_folder
 
 
 @pytest.mark.parametrize("scheme", ["", "memory:/"])

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.process_tree import children
-from workers.health.host import HostProbe
-from workers.health.isolation import Child, Probe
-from workers.health.kernel_log import parse
-from workers.health.nvml import QUERIES
+from keepstep.system.process_tree import children
+from workers.health.child_client import Child, Probe
+from workers.health.probes.host import HostProbe
+from workers.health.probes.kernel_log import parse
+from workers.health.probes.nvml import QUERIES
 from workers.health.signals import SIGNALS
 from workers.health.tracking import LogLine
 
@@ -26,7 +26,7 @@ def test_gpus_are_read_through_nvidias_binding(tmp_path: Path) -> None:
     readings = []
     with closing(Child({"LD_LIBRARY_PATH": str(tmp_path)})) as child:
         for release in (False, True, False):
-            child.send("nvml.read_gpus", release)
+            child.send("probes.nvml.read_gpus", release)
             readings.append(child.result(60))
     works = {
         "pci": "0000:3b:00", "uuid": "GPU-1234", "name": "H100", "recovery_action": 2, "busy_percent": 97, "memory_percent": 25,
@@ -43,7 +43,7 @@ def test_a_probe_counts_failures_and_leaves_no_process() -> None:
     before, probe = set(children()), Probe(timeout_s=0)
     for count in (1, 2):
         assert (probe.read(0, "child.play", {}, True), probe.status["timeouts"]) == ({}, count)
-    assert (probe.read(60, "host.read_disks", None), probe.status["failures"], probe.status["timeouts"]) == ({}, 3, 0)
+    assert (probe.read(60, "probes.host.read_disks", None), probe.status["failures"], probe.status["timeouts"]) == ({}, 3, 0)
     assert set(children()) <= before
 
 
@@ -77,7 +77,7 @@ def test_a_real_file_system_fills_up_and_turns_read_only(tmp_path: Path) -> None
     mount = f"mount -t tmpfs -o size=4m none {tmp_path}"
     if shutil.which("unshare") is None or subprocess.call(["unshare", "-rm", "sh", "-c", mount]):
         pytest.skip("needs mount namespaces")
-    program = f"import json, workers.health.host as host; print(json.dumps(host.read_disks({{'{tmp_path}': 'temporary'}})))"
+    program = f"import json, workers.health.probes.host as host; print(json.dumps(host.read_disks({{'{tmp_path}': 'temporary'}})))"
     read = f'{sys.executable} -c "{program}"'
     script = f"{mount}; {read}; cat /dev/zero > {tmp_path}/big; mount -o remount,bind,ro {tmp_path}; {read}"
     lines = subprocess.check_output(["unshare", "-rm", "sh", "-c", script]).splitlines()

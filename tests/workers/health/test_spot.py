@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.core.model import NodeState, Wish, World
+from orchestrator.core.model.entities import NodeState, Wish, World
+from orchestrator.core.nodes.availability import apply_cordons
 from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
 from orchestrator.core.nodes.records import NodeRecord
-from orchestrator.core.nodes.waiting import apply_cordons
 from tests.orchestrator.make import NOW, node
 from tests.workers.health.metadata import Metadata, metadata
 from workers.contract.health import HealthReport, SpotNotice
-from workers.health import spot
+from workers.health.probes import spot
 
 
 def asked_again(service: Metadata) -> None:

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from workers.health import tracking
-from workers.health.files import load_config
-from workers.health.memory import Memory, dump, load
+from workers.health.config_files import load_config
+from workers.health.monitor_state import Memory, dump, load
 from workers.health.tracking import LogLine, Poll, State
 
 RULES = load_config().rules

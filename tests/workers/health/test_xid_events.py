@@ -14,8 +14,8 @@ pytestmark = pytest.mark.slow
 PRELUDE = """
 import os, time
 from dataclasses import replace
-from workers.health import devices
-from workers.health.files import load_config
+from workers.health.probes import devices
+from workers.health.config_files import load_config
 from workers.health.inspector import examine_machine
 from workers.health.monitor import NodeMonitor
 

@@ -12,9 +12,9 @@ from types import ModuleType
 
 import pytest
 
-from keepstep.launcher.cold_start import cold_start_reason
+from keepstep.command.program import parse_python
+from keepstep.launcher.preload.cold_start import cold_start_reason
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.program import parse_python
 from tests.workers.launcher_process import Launched
 
 LOADED = {name: sys.modules[name] for name in ("os", "sys", "json", "posixpath")}

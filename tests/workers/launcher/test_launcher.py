@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 import pytest
 
-from keepstep.launcher.process_tree import os_state
 from keepstep.protocol.messages import MESSAGE_BYTES, Kill, Killed, Report, decode, encode
+from keepstep.system.process_tree import os_state
 from tests.workers.launcher_process import Launched, lives, wait_end, wait_stop
-from workers.policy.verdict import DRILL_EXIT_CODE
+from workers.policy.diagnosis.verdict import DRILL_EXIT_CODE
 
 NOTHING_ELSE_OPEN = "['log-', 'log-', 'null']"
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.launcher.libraries import libraries_of
-from keepstep.launcher.side_effects import recording_reads
+from keepstep.command.program import Program
+from keepstep.launcher.preload.libraries import libraries_of
+from keepstep.launcher.preload.side_effects import recording_reads
 from keepstep.protocol.notes import notes
-from keepstep.rank.program import Program
 from tests.workers.launcher_process import Launched
 
 
@@ -174,7 +174,7 @@ def test_the_launcher_runs_the_probe_of_deepspeed_only_for_cpus(tmp_path: Path, 
         (tmp_path / package / "__init__.py").write_text(text)
     code = f"""
 import sys
-from keepstep.launcher.libraries import USED_LATER, Program, preload_libraries
+from keepstep.launcher.preload.libraries import USED_LATER, Program, preload_libraries
 sys.path.insert(0, {str(tmp_path)!r})
 USED_LATER.clear()  # torch would take seconds
 assert not preload_libraries(Program("python", [], "code", [""]), ["deepspeed"], (), careful=False)

@@ -13,9 +13,8 @@ import pytest
 from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol import VERSION, mismatch_text
 from keepstep.protocol.messages import MESSAGE_BYTES, Kill, Order, Ready, Report, StartRank, decode, encode
-from keepstep.protocol.rank_config import RankConfig, RestoreFrom, TrialConfig, read_environment
-from keepstep.snapshot.neighbor import InboxAddress
-from keepstep.snapshot.writer import RankPosition
+from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.rank_config import RankConfig, RankPosition, RestoreFrom, TrialConfig, read_environment
 from tests.workers.local_ranks import Ranked
 from workers.preparation.runtime import NODE_RUNTIME
 from workers.system.processes import sweep

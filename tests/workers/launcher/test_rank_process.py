@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.command.program import parse_python
 from keepstep.protocol.status_page import StatusPage
-from keepstep.rank.errors import TRACEBACK_BYTES
-from keepstep.rank.program import parse_python
+from keepstep.rank.reporting.errors import TRACEBACK_BYTES
 from tests.workers.launcher_process import Launched
 
 

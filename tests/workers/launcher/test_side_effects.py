@@ -8,7 +8,7 @@ import sys
 PROGRAM = """
 import os
 vars(os).pop("memfd_create", None)
-from keepstep.launcher.side_effects import in_fork
+from keepstep.launcher.preload.side_effects import in_fork
 print(in_fork(lambda: [1], "crashed"), in_fork(lambda: 1 / 0, "crashed"))
 """
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.client import job_file
 from keepstep.client.errors import BadInput
-from keepstep.launcher.launch_settings import apply_launch
-from keepstep.launcher.translation import ACCELERATE, TOOLS, rank_command
+from keepstep.client.submission import job_file
+from keepstep.command.translation import ACCELERATE, TOOLS, rank_command
+from keepstep.launcher.preload.launch_settings import apply_launch
 from keepstep.protocol.messages import LauncherConfig
 from tests.workers.local_ranks import ranked
 

@@ -15,16 +15,16 @@ import psutil
 import pytest
 
 from keepstep.frameworks.registry import WARMABLE
-from keepstep.launcher.process_tree import os_state
-from keepstep.launcher.warm_launcher import OUTDATED
+from keepstep.launcher.warm.warm_launcher import OUTDATED
+from keepstep.system.process_tree import os_state
 from tests.cluster.conftest import wait_for
 from tests.workers.local_ranks import end_warm_launchers, ranked
-from workers.agent import warm_inventory, warm_launchers
-from workers.agent.warm_inventory import trim_launchers
-from workers.agent.warm_launchers import WarmLauncher
 from workers.contract.health import Usage
 from workers.contract.secrets import Secrets
-from workers.health import monitor as warming
+from workers.health.monitor import Warming
+from workers.launchers import warm_inventory, warm_launchers
+from workers.launchers.warm_inventory import trim_launchers
+from workers.launchers.warm_launchers import WarmLauncher
 from workers.system.processes import group_processes
 
 pytestmark = pytest.mark.slow
@@ -186,16 +186,16 @@ def test_torch_has_the_jobs_threads_folders_and_seeds(tmp_path: Path, warm: Warm
 
 @pytest.mark.parametrize("warm", WARMABLE, indirect=True)
 def test_a_monitor_warms_each_framework_for_a_gpu_job(tmp_path: Path, warm: WarmLauncher, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(warming, "SHM", tmp_path)
+    monkeypatch.setattr("workers.health.monitor.SHM", tmp_path)
     name, idle = warm.home.name, Usage(cpu_percent=1, memory_percent=10)
-    monitor = warming.Warming(warm.home.parent, [name])
+    monitor = Warming(warm.home.parent, [name])
     (shown,) = wait_for("it is ready", lambda: monitor.tend(idle) or [one for one in monitor.latest if one.ready], 200)
     assert shown.memory_mb > 50
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
     (first, events), (second, _) = (run(tmp_path, warm, DRAWS[name], framework=name, cpus_per_node=8) for _ in range(2))
     assert events == ""
     assert not set(first) & set(second)
-    warming.Warming(warm.home.parent, []).tend(idle)
+    Warming(warm.home.parent, []).tend(idle)
     wait_for("it ends when it is turned off", lambda: warm.process() is None)
 
 

@@ -16,13 +16,13 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.rank.mask import Mask
+from keepstep.common.validation.secret_masking import Mask
 from tests.workers.local_agents import led, led_spec
 from workers.logs import capture as logs
 from workers.logs import parts as log_parts
 from workers.logs.capture import TAIL_BYTES, TAIL_LINES, LogPump, log_name
 from workers.logs.retention import CHECK_BYTES, GONE, RetentionSchedule, remove_old
-from workers.logs.times import RECORD, read_times
+from workers.logs.timestamps import RECORD, read_times
 
 Problems = list[tuple[int, str]]
 

@@ -15,12 +15,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from keepstep.common.validation.secret_masking import Mask, Stream
+from keepstep.protocol.peer_address import InboxAddress
 from keepstep.protocol.report import ErrorReport
-from keepstep.rank.mask import Mask, Stream
 from keepstep.reasons import EventReason
-from keepstep.snapshot.neighbor import InboxAddress
-from keepstep.snapshot.slots import StoredSnapshot
-from orchestrator.core.spec import MAX_SECRETS_BYTES
+from keepstep.snapshot.formats.slots import StoredSnapshot
+from orchestrator.core.spec.job_spec import MAX_SECRETS_BYTES
 from tests.workers.local_agents import led, led_spec
 from tests.workers.local_ranks import ranked
 from tests.workers.make import spec
@@ -28,9 +28,7 @@ from workers.contract.agent_messages import AgentStatus, CheckpointProblem, Fetc
 from workers.contract.messages import RankReport, RankState
 from workers.contract.secrets import Secrets
 from workers.logs.capture import LogPump
-from workers.policy.actions import (
-    StageCheckpoint,
-)
+from workers.policy.model.actions import StageCheckpoint
 
 VALUE = "tok_4f9a\\7c\n"
 values = st.lists(st.text("abc", min_size=1, max_size=9), min_size=1, max_size=3)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from keepstep.common.validation.secret_masking import Mask
 from keepstep.protocol.status_page import MAX_STEP
-from keepstep.rank.mask import Mask
-from keepstep.rank.metric_buffer import MetricBuffer
+from keepstep.rank.reporting.metric_buffer import MetricBuffer
 from workers.metrics.history import History
 from workers.metrics.recorder import MetricRecorder
 from workers.metrics.series import Series

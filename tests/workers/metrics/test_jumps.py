@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from tests.workers.metrics.trainings import STEPS, Array, Recipe, Training, recipes
-from workers.metrics.jumps import WINDOWS, Jump, Resume, find_jumps, is_loss
+from workers.metrics.loss_jumps import WINDOWS, Jump, Resume, find_jumps, is_loss
 from workers.metrics.series import Series, from_values
 
 AT, NEW = 200, WINDOWS[-1]

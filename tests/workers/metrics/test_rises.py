@@ -11,7 +11,7 @@ import pytest
 from tests.workers.metrics.recording import Node
 from tests.workers.metrics.recording import node as node  # a fixture
 from tests.workers.metrics.trainings import Recipe, Training, recipes
-from workers.metrics.rises import RiseWatch
+from workers.metrics.loss_rises import RiseWatch
 from workers.metrics.series import from_values
 
 FALLS = np.linspace(1, 0.6, 130)

@@ -11,7 +11,7 @@ from keepstep.protocol.report import RankPhase, StepTimes
 from tests.workers.make import change_group, spec
 from workers.contract.messages import FailureClass, FollowUp, Incident, RankReport, RankState
 from workers.policy.accounting import keep_books, timesheet
-from workers.policy.group import Stage, new_group
+from workers.policy.model.group import Stage, new_group
 
 
 class Story:

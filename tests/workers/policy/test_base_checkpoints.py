@@ -12,12 +12,12 @@ from keepstep.protocol.verification import SketchHeader
 from tests.workers.make import GENERATION, LEFT, NOW, committed, group, held, look, status
 from workers.contract.agent_messages import CheckpointFound, CheckpointProblem, RestoreOrder, Unfit
 from workers.contract.messages import Outcome, Vacate
-from workers.policy.checkpoint_actions import CheckpointState, Failed, SaveCheckpoint
-from workers.policy.checkpoint_retention import to_prune
-from workers.policy.final_checkpoint import FINAL_SAVE_S, save_last
-from workers.policy.group import Group, Stage
-from workers.policy.group_state import EndRequest
-from workers.policy.observation import Observation
+from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S, save_last
+from workers.policy.checkpoints.retention import to_prune
+from workers.policy.model.checkpoint_actions import CheckpointState, Failed, SaveCheckpoint
+from workers.policy.model.group import Group, Stage
+from workers.policy.model.group_state import EndRequest
+from workers.policy.model.observation import Observation
 from workers.policy.restart import decide_group
 
 SKETCH = SketchHeader(39, 40, GENERATION, 2, 1.0, None)

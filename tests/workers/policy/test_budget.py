@@ -11,13 +11,13 @@ from keepstep.protocol.protection import NEVER_RESTORES
 from tests.workers.make import NOTHING, NOW, group, rank, spec
 from workers.contract.messages import CheckpointRecord, Failure, FailureClass
 from workers.contract.protection import StartHistory, StartKind
-from workers.policy.budget import KEPT_FAILURES, OUT_OF_MEMORY_BUDGET, TABLE, back_off, charge
-from workers.policy.causes import Cause
-from workers.policy.checkpoint_schedule import interval
-from workers.policy.group import Group, Stage, new_group
-from workers.policy.protection import DECLARED
-from workers.policy.rollback import abandon, begin_repeat
-from workers.policy.verdict import Verdict
+from workers.policy.checkpoints.schedule import interval
+from workers.policy.diagnosis.protection import DECLARED
+from workers.policy.diagnosis.verdict import Verdict
+from workers.policy.integrity.rollback import abandon, begin_repeat
+from workers.policy.model.causes import Cause
+from workers.policy.model.group import Group, Stage, new_group
+from workers.policy.recovery.budget import KEPT_FAILURES, OUT_OF_MEMORY_BUDGET, TABLE, back_off, charge
 
 USER, MEMORY, DISK, INFRASTRUCTURE, UNKNOWN = (
     FailureClass.USER,

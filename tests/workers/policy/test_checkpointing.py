@@ -30,7 +30,9 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import RestoreOrder, RestoreTestResult
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Outcome
-from workers.policy.checkpoint_actions import (
+from workers.policy.checkpoints.checkpointing import RECENT_RECORDS, take_results
+from workers.policy.checkpoints.schedule import RETRY_MAX_S, RETRY_S, pause, step_to_ask
+from workers.policy.model.checkpoint_actions import (
     BytesRead,
     CheckpointState,
     Failed,
@@ -45,10 +47,8 @@ from workers.policy.checkpoint_actions import (
     TryRestore,
     Unpin,
 )
-from workers.policy.checkpoint_schedule import RETRY_MAX_S, RETRY_S, pause, step_to_ask
-from workers.policy.checkpointing import RECENT_RECORDS, take_results
-from workers.policy.group import Group, Stage
-from workers.policy.observation import Observation
+from workers.policy.model.group import Group, Stage
+from workers.policy.model.observation import Observation
 from workers.policy.restart import decide_group
 
 AT_40 = committed(40)

@@ -8,8 +8,8 @@ import pytest
 
 from tests.workers.make import NOW, rank, spec
 from workers.contract.agent_messages import Collective, ProcessStack, RankStacks
-from workers.policy.collective_waits import is_overdue
-from workers.policy.hangs import Silence, is_certain, judge_hang
+from workers.policy.diagnosis.collective_waits import is_overdue
+from workers.policy.diagnosis.hang_proof import Silence, is_certain, judge_hang
 
 SPINS = ProcessStack(1, "R", ("main (train.py:9)",), "main (train.py:9)", works=True)
 IN_TORCH = replace(SPINS, frames=("wait (torch/distributed/fsdp/_runtime_utils.py:5)", *SPINS.frames))

@@ -11,19 +11,19 @@ from keepstep.protocol.report import Source
 from tests.workers.make import GENERATION, NOW, change_group, committed, group, held, look, rank, recovery, said, spec, status
 from workers.contract.agent_messages import AgentEnd, CopyStatus, FetchStatus, RestoreOrder
 from workers.contract.messages import Grant, NodePlace, SafeSteps, Vacate
-from workers.policy.actions import Release, SendCopies
-from workers.policy.causes import Cause
-from workers.policy.checkpoint_actions import Failed, SaveCheckpoint
-from workers.policy.copy_holding import correct_safe_steps
-from workers.policy.group import Decision, Group, Stage
-from workers.policy.lineup import node_report
-from workers.policy.lost_nodes import losses
-from workers.policy.observation import AgentSeen, Shutdown
-from workers.policy.replica_state import Difference, Remedy
-from workers.policy.replicas import is_uncompared
+from workers.policy.integrity.replicas import is_uncompared
+from workers.policy.integrity.rollback import abandon
+from workers.policy.membership.active_nodes import node_report
+from workers.policy.membership.lost_nodes import losses
+from workers.policy.model.actions import Release, SendCopies
+from workers.policy.model.causes import Cause
+from workers.policy.model.checkpoint_actions import Failed, SaveCheckpoint
+from workers.policy.model.group import Decision, Group, Stage
+from workers.policy.model.membership import Spare
+from workers.policy.model.observation import AgentSeen, Shutdown
+from workers.policy.model.replica_state import Difference, Remedy
 from workers.policy.restart import decide_group
-from workers.policy.rollback import abandon
-from workers.policy.roster import Spare
+from workers.policy.snapshots.copy_holders import correct_safe_steps
 
 PLACE, PORT = NodePlace(1, "n1"), status(1).inbox
 ALONE = group(Stage.TRAINING, given=spec(1), training=True, started_at=NOW - 30)

@@ -8,18 +8,18 @@ from typing import Any
 import pytest
 
 from keepstep.reasons import Reason
-from orchestrator.core.recovery_advice import recovery_advice
+from orchestrator.core.insights.recovery_advice import recovery_advice
 from tests.workers.make import NOW, group, look, rank, ranks_seen, recovery, silent, spec, stacks, status
 from workers.contract.agent_messages import WaitsFor
 from workers.contract.messages import FailureClass, FollowUp, RankReport
-from workers.policy.budget import charge
-from workers.policy.causes import Cause
-from workers.policy.counted_steps import job_step, remember_counted
-from workers.policy.group import Stage
-from workers.policy.incidents import new_incident
+from workers.policy.diagnosis.counted_steps import job_step, remember_counted
+from workers.policy.diagnosis.incidents import new_incident
+from workers.policy.diagnosis.rank_progress import training_since
+from workers.policy.diagnosis.verdict import Verdict
+from workers.policy.model.causes import Cause
+from workers.policy.model.group import Stage
+from workers.policy.recovery.budget import charge
 from workers.policy.restart import decide_group
-from workers.policy.verdict import Verdict
-from workers.policy.watching import training_since
 
 COUNTS = group(Stage.TRAINING, reports_steps=False, best_step=None, counted_step=40, given=spec(hang_s=5.0, every_seconds=1.0))
 RECOVERS = replace(COUNTS, recovery=recovery(NOW - 21, NOW - 21, NOW - 21))

@@ -29,13 +29,13 @@ from tests.workers.make import (
 from workers.contract.agent_messages import LossRise
 from workers.contract.messages import RankReport
 from workers.contract.protection import Rollback
-from workers.policy.causes import Cause
-from workers.policy.checkpoint_actions import SaveCheckpoint
-from workers.policy.checkpoint_retention import to_prune
-from workers.policy.divergence import handle_divergence
-from workers.policy.group import Group, Stage
+from workers.policy.checkpoints.retention import to_prune
+from workers.policy.integrity.divergence import handle_divergence
+from workers.policy.integrity.rollback import abandon, drop_abandoned, keep_good
+from workers.policy.model.causes import Cause
+from workers.policy.model.checkpoint_actions import SaveCheckpoint
+from workers.policy.model.group import Group, Stage
 from workers.policy.restart import decide_group
-from workers.policy.rollback import abandon, drop_abandoned, keep_good
 
 RUINED, NAN = replace(committed(40), ruined=True), rank(1, nan_step=38, step=138)
 FRESH, PASSED = rank(1, nan_step=38, step=137), rank(1, nan_step=38, finite_step=41, step=500)

@@ -11,9 +11,9 @@ from keepstep.protocol.report import RankPhase, Source
 from tests.workers.make import END, GENERATION, KILLED, NEXT, NOW, STOP, found, group, held, look, rank, recovery, said, short, status
 from workers.contract.agent_messages import Copy, FetchStatus, RestoreOrder
 from workers.contract.messages import NodePlace, Outcome
-from workers.policy.actions import AllowRestore, FetchState, Launch
-from workers.policy.group import Group, Stage
-from workers.policy.observation import AgentSeen, Observation
+from workers.policy.model.actions import AllowRestore, FetchState, Launch
+from workers.policy.model.group import Group, Stage
+from workers.policy.model.observation import AgentSeen, Observation
 from workers.policy.restart import decide_group
 
 WORKS, DONE, FAILED = FetchStatus(), FetchStatus(done=True), FetchStatus(problem="no replica")

@@ -10,12 +10,12 @@ import pytest
 from tests.workers.make import DIED, END, GENERATION, LATE, LEFT, NOW, STOP, STUCK, committed, group, held, look, recovery, spec, status
 from workers.contract.agent_messages import Copy, HeldParity
 from workers.contract.messages import NodePlace, Outcome, SaveProgress
-from workers.policy.actions import Regroup
-from workers.policy.checkpoint_actions import SaveCheckpoint
-from workers.policy.checkpoint_schedule import save_progress
-from workers.policy.final_checkpoint import FINAL_SAVE_S, GONE, save_last
-from workers.policy.group import Group, Stage
-from workers.policy.observation import AgentSeen, Observation
+from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S, GONE, save_last
+from workers.policy.checkpoints.schedule import save_progress
+from workers.policy.model.actions import Regroup
+from workers.policy.model.checkpoint_actions import SaveCheckpoint
+from workers.policy.model.group import Group, Stage
+from workers.policy.model.observation import AgentSeen, Observation
 from workers.policy.restart import decide_group
 
 BARE = status(0, holdings=(held(0, 39), held(0, 40)))

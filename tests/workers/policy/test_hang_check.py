@@ -9,10 +9,10 @@ import pytest
 from tests.workers.make import GENERATION, NOW, STOP, TRAINS, change_group, look, rank, ranks_seen, spec, status
 from tests.workers.policy.sample_stacks import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
 from workers.contract.agent_messages import RankStacks, WaitsFor
-from workers.policy.actions import TakeStacks
-from workers.policy.group import REPEAT_S, Group, Stage
-from workers.policy.hang_check import AGAIN_S, LOST_S, STACKS_S
-from workers.policy.observation import Observation
+from workers.policy.model.actions import TakeStacks
+from workers.policy.model.group import REPEAT_S, Group, Stage
+from workers.policy.model.observation import Observation
+from workers.policy.recovery.hang_check import AGAIN_S, LOST_S, STACKS_S
 from workers.policy.restart import decide_group
 
 STUCK = (still(0, REDUCE), still(1, ON_A_LOCK))

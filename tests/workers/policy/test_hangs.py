@@ -12,7 +12,7 @@ from tests.workers.make import NOW, ended, rank, spec, stacks
 from tests.workers.policy.sample_stacks import BARRIER, ON_A_LOCK, REDUCE, SLEEPS, still
 from workers.contract.agent_messages import Collective, ProcessStack, RankStacks, WaitsFor
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.hangs import (
+from workers.policy.diagnosis.hang_proof import (
     TEXT_OF_ALL,
     TEXT_OF_RANK,
     Activity,

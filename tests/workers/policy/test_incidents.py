@@ -7,10 +7,10 @@ from dataclasses import replace
 from keepstep.protocol.report import Source
 from tests.workers.make import NOW, change_group, ended, group, look, rank, ranks_seen, status
 from workers.contract.agent_messages import RestoreOrder
-from workers.policy.actions import Launch, StopRanks
-from workers.policy.failing import LAUNCH_S
-from workers.policy.group import Stage
-from workers.policy.observation import AgentSeen
+from workers.policy.model.actions import Launch, StopRanks
+from workers.policy.model.group import Stage
+from workers.policy.model.observation import AgentSeen
+from workers.policy.recovery.on_failure import LAUNCH_S
 from workers.policy.restart import decide_group
 
 KILLED = ended(1, -9, NOW - 0.1)

@@ -11,11 +11,11 @@ from tests.workers.make import NOW, found, group, held, look, spec, status
 from workers.contract.agent_messages import CheckpointFound, Lineage
 from workers.contract.messages import Outcome, RunEnded
 from workers.contract.protection import Rollback
-from workers.policy.actions import DropSnapshots
-from workers.policy.group import Stage
-from workers.policy.inheriting import drop_stale
-from workers.policy.observation import Observation
+from workers.policy.model.actions import DropSnapshots
+from workers.policy.model.group import Stage
+from workers.policy.model.observation import Observation
 from workers.policy.restart import decide_group
+from workers.policy.snapshots.inheritance import drop_stale
 
 HEIR = group(Stage.LOCATING, given=spec(attempt=3, first_generation=4, inherits=(1, 3)))
 OLD, LAST, NEXT = Lineage((1, 1)), Lineage((1, 3), (1, 2), 10), Lineage((2, 0), (1, 3), 40)

@@ -7,16 +7,16 @@ from typing import Any
 
 import pytest
 
+from keepstep.protocol.peer_address import InboxAddress
 from keepstep.protocol.report import Source
-from keepstep.snapshot.neighbor import InboxAddress
 from tests.workers.make import NOW, committed, found, group, held, idle, look, said, short, spec, status, with_memory
 from workers.contract.agent_messages import AgentStatus, Copy, Fetch, FetchStatus, Holder, RestoreOrder
-from workers.policy.actions import Launch, ReadCatalog, StageCheckpoint
-from workers.policy.group import Stage
-from workers.policy.locating import SOURCES, plan_fetches, without_storage
-from workers.policy.observation import AgentSeen, Observation
+from workers.policy.model.actions import Launch, ReadCatalog, StageCheckpoint
+from workers.policy.model.group import Stage
+from workers.policy.model.observation import AgentSeen, Observation
+from workers.policy.recovery.restore_choice import STORAGE_S
 from workers.policy.restart import decide_group
-from workers.policy.restoring import STORAGE_S
+from workers.policy.snapshots.restore_plan import SOURCES, plan_fetches, without_storage
 
 
 def node(index: int, *holdings: Any, copies: tuple[tuple[int, int], ...] = (), kept: tuple[int, ...] = (), **changes: Any) -> AgentStatus:

@@ -7,12 +7,12 @@ from itertools import combinations_with_replacement
 
 import pytest
 
-from keepstep.snapshot.neighbor import InboxAddress
+from keepstep.protocol.peer_address import InboxAddress
 from orchestrator.core.scheduling.pool import NodeRoom, Pool
 from tests.workers.make import spec
 from workers.contract.machines import is_concentrated
 from workers.contract.messages import NodePlace
-from workers.policy.parity_groups import covered_members, parity_groups
+from workers.policy.membership.parity_groups import covered_members, parity_groups
 
 PORTS = [InboxAddress("host", number, "token") for number in range(8)]
 

@@ -8,8 +8,8 @@ from workers.contract.group_spec import RuntimeSpec
 from workers.contract.messages import FailureClass, GroupPhase, Outcome
 from workers.contract.timesheet import Bucket
 from workers.policy.accounting import timesheet
-from workers.policy.group import Group, new_group
-from workers.policy.group_phase import describe_phase
+from workers.policy.model.group import Group, new_group
+from workers.policy.model.group_phase import describe_phase
 from workers.policy.restart import decide_group
 
 BUSY = {"ready": False, "generation": -1, "preparing": "installing 3 packages"}

@@ -15,10 +15,10 @@ from workers.contract.group_spec import ResumePolicy
 from workers.contract.messages import RankReport
 from workers.contract.protection import CountedUpdates, ProtectionState, StartHistory, StartKind
 from workers.contract.timesheet import Bucket
-from workers.policy.group import Group, Stage, new_group
-from workers.policy.protection import DECLARED, PROVEN, SNAPSHOTS, UNSEEN
+from workers.policy.diagnosis.protection import DECLARED, PROVEN, SNAPSHOTS, UNSEEN
+from workers.policy.diagnosis.rank_progress import silence
+from workers.policy.model.group import Group, Stage, new_group
 from workers.policy.restart import decide_group
-from workers.policy.watching import silence
 
 FALLBACK = ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, "The trainer resumes by itself")
 RESUME = {"resume": ResumePolicy("last.pt", ("--resume",))}

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
+from keepstep.protocol.peer_address import InboxAddress
 from keepstep.protocol.report import Source
-from keepstep.snapshot.neighbor import InboxAddress
 from tests.workers.make import NOW, group, held, look, spec, status
 from workers.contract.agent_messages import AgentStatus, Copy, FetchStatus, HeldParity, Rebuild, RestoreOrder
-from workers.policy.group import Stage
-from workers.policy.locating import plan_fetches, rebuilds, report_gone, without_storage
+from workers.policy.model.group import Stage
+from workers.policy.snapshots.restore_plan import plan_fetches, rebuilds, report_gone, without_storage
 
 PORTS = [InboxAddress("host", number, "token") for number in range(6)]
 A, B, C, D = PORTS[:4]

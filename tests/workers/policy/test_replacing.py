@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from keepstep.protocol.peer_address import InboxAddress
 from keepstep.protocol.report import RankPhase
 from keepstep.reasons import COPIES_BLOCK, EventReason
-from keepstep.snapshot.neighbor import InboxAddress
 from tests.workers.make import (
     GENERATION,
     NOW,
@@ -29,14 +29,14 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import Copy, Link
 from workers.contract.messages import Grant, NodePlace
-from workers.policy.actions import PauseRanks, Release
-from workers.policy.group import Group, Stage
-from workers.policy.group_state import EndRequest, Move
-from workers.policy.lineup import SHORT_SHUN_S, SHUN_S, best_lineup, keep_roster, node_report
-from workers.policy.lost_nodes import losses
-from workers.policy.observation import AgentSeen
+from workers.policy.membership.active_nodes import SHORT_SHUN_S, SHUN_S, best_lineup, keep_roster, node_report
+from workers.policy.membership.lost_nodes import losses
+from workers.policy.model.actions import PauseRanks, Release
+from workers.policy.model.group import Group, Stage
+from workers.policy.model.group_state import EndRequest, Move
+from workers.policy.model.membership import Spare
+from workers.policy.model.observation import AgentSeen
 from workers.policy.restart import decide_group
-from workers.policy.roster import Spare
 
 PLACES = [NodePlace(index, f"n{index}") for index in range(6)]
 INBOXES = [InboxAddress(f"10.0.0.{index}", 7000, "token") for index in range(2)]

@@ -13,13 +13,13 @@ from orchestrator.core.nodes.suspects import gives_strike
 from tests.workers.make import GENERATION, MEMORY_40, NOW, committed, ended, group, held, look, rank, said, spec, status, with_memory
 from tests.workers.make import found as stored
 from workers.contract.agent_messages import Lineage
-from workers.policy.checkpoint_actions import DifferenceNamed, NameDifference, SaveCheckpoint, Saved, SeparateReplicas, Unpin
-from workers.policy.group import Decision, Stage
-from workers.policy.locating import without_storage
-from workers.policy.observation import Observation
-from workers.policy.replica_state import Difference, Remedy, ReplicaState
-from workers.policy.replicas import judge_digests, name_arrays, note_uncompared
+from workers.policy.integrity.replicas import judge_digests, name_arrays, note_uncompared
+from workers.policy.model.checkpoint_actions import DifferenceNamed, NameDifference, SaveCheckpoint, Saved, SeparateReplicas, Unpin
+from workers.policy.model.group import Decision, Stage
+from workers.policy.model.observation import Observation
+from workers.policy.model.replica_state import Difference, Remedy, ReplicaState
 from workers.policy.restart import decide_group
+from workers.policy.snapshots.restore_plan import without_storage
 
 BACK, SEPARATE = Remedy.ROLL_BACK, Remedy.SEPARATE
 

@@ -43,16 +43,16 @@ from tests.workers.make import (
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import CheckpointRecord, GroupPhase, Outcome
 from workers.contract.protection import Rollback
-from workers.policy.actions import Launch
-from workers.policy.causes import Cause
-from workers.policy.checkpoint_actions import CheckpointState
-from workers.policy.final_checkpoint import FINAL_SAVE_S
-from workers.policy.group import Group, Stage
-from workers.policy.group_phase import describe_phase
-from workers.policy.group_state import EndRequest
-from workers.policy.observation import AGENT_RETURN_S, AgentSeen, Observation
+from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
+from workers.policy.integrity.rollback import abandon
+from workers.policy.model.actions import Launch
+from workers.policy.model.causes import Cause
+from workers.policy.model.checkpoint_actions import CheckpointState
+from workers.policy.model.group import Group, Stage
+from workers.policy.model.group_phase import describe_phase
+from workers.policy.model.group_state import EndRequest
+from workers.policy.model.observation import AGENT_RETURN_S, AgentSeen, Observation
 from workers.policy.restart import decide_group
-from workers.policy.rollback import abandon
 
 
 @pytest.mark.parametrize(

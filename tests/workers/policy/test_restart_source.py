@@ -29,11 +29,11 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import RestoreOrder, Unfit
 from workers.contract.messages import Outcome, RunEnded
-from workers.policy.actions import ReadCatalog, StageCheckpoint
-from workers.policy.group import Stage
-from workers.policy.observation import Observation
+from workers.policy.model.actions import ReadCatalog, StageCheckpoint
+from workers.policy.model.group import Stage
+from workers.policy.model.observation import Observation
+from workers.policy.recovery.restore_choice import STORAGE_S
 from workers.policy.restart import decide_group
-from workers.policy.restoring import STORAGE_S
 
 
 @pytest.mark.parametrize(

@@ -33,10 +33,10 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import Outcome
-from workers.policy.actions import Launch, ReadCatalog, StopRanks
-from workers.policy.failing import LAUNCH_S
-from workers.policy.group import Group, Stage, new_group
-from workers.policy.observation import AGENT_LOST_S, AGENT_RETURN_S, AgentSeen, Observation
+from workers.policy.model.actions import Launch, ReadCatalog, StopRanks
+from workers.policy.model.group import Group, Stage, new_group
+from workers.policy.model.observation import AGENT_LOST_S, AGENT_RETURN_S, AgentSeen, Observation
+from workers.policy.recovery.on_failure import LAUNCH_S
 from workers.policy.restart import PLACING_S, decide_group
 
 SILENT = AgentSeen(1, None, NOW - 10)

@@ -36,10 +36,10 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, GroupPhase, RankReport, ResumeResult
-from workers.policy.actions import TakeStacks, Unstage
-from workers.policy.group import Group, Stage, new_group
-from workers.policy.group_phase import describe_phase
-from workers.policy.observation import AGENT_LOST_S, AGENT_PAUSED_S, AgentSeen, Note, Observation
+from workers.policy.model.actions import TakeStacks, Unstage
+from workers.policy.model.group import Group, Stage, new_group
+from workers.policy.model.group_phase import describe_phase
+from workers.policy.model.observation import AGENT_LOST_S, AGENT_PAUSED_S, AgentSeen, Note, Observation
 from workers.policy.restart import REAL_CAUSE_S, decide_group
 
 

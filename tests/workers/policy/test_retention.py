@@ -9,12 +9,12 @@ import pytest
 
 from tests.workers.make import GENERATION, NOW, TRAINS, committed, found, idle
 from workers.contract.agent_messages import CheckpointFound
-from workers.policy.causes import Cause
-from workers.policy.checkpoint_actions import Failed, ReadBack, SaveCheckpoint
-from workers.policy.checkpoint_retention import FULL_S, count_older, to_prune
-from workers.policy.checkpointing import take_results
-from workers.policy.group import Group
-from workers.policy.rollback import abandon, keep_good
+from workers.policy.checkpoints.checkpointing import take_results
+from workers.policy.checkpoints.retention import FULL_S, count_older, to_prune
+from workers.policy.integrity.rollback import abandon, keep_good
+from workers.policy.model.causes import Cause
+from workers.policy.model.checkpoint_actions import Failed, ReadBack, SaveCheckpoint
+from workers.policy.model.group import Group
 
 
 def save(count: int, group: Group = TRAINS, ruined_from: int = 10**9, older: int = 4) -> Iterator[list[int]]:

@@ -10,11 +10,11 @@ from keepstep.protocol.report import Source
 from tests.workers.make import NEXT, NOW, TRAINS, change_group, committed, found, group, idle, rank, ranks_seen, spec, with_memory
 from workers.contract.agent_messages import CheckpointFound
 from workers.contract.messages import FailureClass, Origin
-from workers.policy.causes import Cause
-from workers.policy.group import Group, Stage
+from workers.policy.diagnosis.verdict import Verdict
+from workers.policy.integrity.rollback import has_tried, roll_back
+from workers.policy.model.causes import Cause
+from workers.policy.model.group import Group, Stage
 from workers.policy.restart import decide_group
-from workers.policy.rollback import has_tried, roll_back
-from workers.policy.verdict import Verdict
 
 VERDICT = Verdict(FailureClass.USER, Cause.NON_FINITE, 1, "NaN", "non_finite", NOW)
 SAVED = change_group(TRAINS, checkpoints=(committed(20), committed(40)), ranks=(rank(0), rank(1)))

@@ -12,13 +12,13 @@ from keepstep.protocol.verification import SketchHeader, Verification
 from tests.workers.make import GENERATION, NOW, RAISED, change_group, error, group, held, look, rank, ranks_seen, recovery, spec, status
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import Failure, FailureClass
-from workers.policy.budget import charge
-from workers.policy.causes import Cause
-from workers.policy.ending import finish
-from workers.policy.group import Group, Stage
+from workers.policy.diagnosis.verdict import Verdict
+from workers.policy.integrity.second_try import settle_errors
+from workers.policy.model.causes import Cause
+from workers.policy.model.group import Group, Stage
+from workers.policy.recovery.budget import charge
 from workers.policy.restart import decide_group
-from workers.policy.second_try import settle_errors
-from workers.policy.verdict import Verdict
+from workers.policy.shutdown import finish
 
 AUTO = spec(max_user_errors="auto")
 EARLIER = Failure(NOW - 600, FailureClass.USER, "exception", "ValueError", 20)

@@ -15,8 +15,8 @@ from tests.workers.make import END, GENERATION, NOW, ended, error, group, look, 
 from workers.contract.messages import RankReport
 from workers.contract.timesheet import Bucket
 from workers.policy.accounting import timesheet
-from workers.policy.actions import RestartRank
-from workers.policy.group import Decision, Group, Stage
+from workers.policy.model.actions import RestartRank
+from workers.policy.model.group import Decision, Group, Stage
 from workers.policy.restart import decide_group
 
 ROLES = ("chief", "worker", "worker", "ps")

@@ -8,11 +8,11 @@ import pytest
 
 from tests.workers.make import GENERATION, NOW, group, look, rank, ranks_seen, status
 from workers.contract.messages import Outcome
-from workers.policy.actions import PauseRanks, StopRanks, TerminateRanks
-from workers.policy.group import Stage
-from workers.policy.observation import Shutdown
+from workers.policy.model.actions import PauseRanks, StopRanks, TerminateRanks
+from workers.policy.model.group import Stage
+from workers.policy.model.observation import Shutdown
+from workers.policy.recovery.node_shutdowns import have_all_ranks_ended
 from workers.policy.restart import decide_group
-from workers.policy.shutdowns import have_all_ranks_ended
 
 NEW, OLD, LATE = (Shutdown(NOW - age_s, NOW - age_s + 300) for age_s in (0, 5, 151))
 OWN_CHECKPOINTS = {"restored_at": None}

@@ -32,16 +32,16 @@ from tests.workers.make import (
 )
 from workers.contract.agent_messages import Copy, StorageStatus
 from workers.contract.messages import FailureClass, Outcome, RankReport
-from workers.policy.causes import Cause
-from workers.policy.checkpoint_actions import CheckpointState, Failed, RequestCheckpoint
-from workers.policy.checkpoint_schedule import storage_pause
-from workers.policy.group import Stage
-from workers.policy.group_phase import describe_phase
-from workers.policy.group_state import StorageWait
-from workers.policy.observation import Observation
+from workers.policy.checkpoints.schedule import storage_pause
+from workers.policy.diagnosis.verdict import Verdict
+from workers.policy.model.causes import Cause
+from workers.policy.model.checkpoint_actions import CheckpointState, Failed, RequestCheckpoint
+from workers.policy.model.group import Stage
+from workers.policy.model.group_phase import describe_phase
+from workers.policy.model.group_state import StorageWait
+from workers.policy.model.observation import Observation
+from workers.policy.recovery.storage_wait import FREE_NODES_S, blame_storage
 from workers.policy.restart import decide_group
-from workers.policy.storage_wait import FREE_NODES_S, blame_storage
-from workers.policy.verdict import Verdict
 
 FINE, AWAY, FULL, PROBING = StorageStatus(), StorageStatus("I/O error"), StorageStatus(None, "full"), StorageStatus(is_probing=True)
 DAY = 86_400.0

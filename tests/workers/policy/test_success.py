@@ -25,8 +25,8 @@ from tests.workers.make import (
 )  # fmt: skip
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FailureClass, Origin, Outcome, RankReport
-from workers.policy.group import Stage
-from workers.policy.observation import Observation
+from workers.policy.model.group import Stage
+from workers.policy.model.observation import Observation
 from workers.policy.restart import decide_group
 
 TRAINS = group(Stage.TRAINING, training=True, started_at=NOW - 15)

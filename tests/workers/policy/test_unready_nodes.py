@@ -12,11 +12,11 @@ import pytest
 from tests.workers.local_agents import led, led_spec
 from tests.workers.make import GENERATION, NOTHING, NOW, group, look, recovery, spec, status
 from workers.agent import node_setup
-from workers.agent.working_dir import prepare
 from workers.contract.messages import FailureClass, Outcome
-from workers.policy.group import Stage
+from workers.policy.model.group import Stage
 from workers.policy.restart import PROBLEM_REPORTS_S, decide_group
 from workers.preparation.context import UnusableJob
+from workers.preparation.working_dir import prepare
 
 USER, NODE, UNKNOWN = FailureClass.USER, FailureClass.INFRASTRUCTURE, FailureClass.UNKNOWN
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from workers.contract.messages import FailureClass, FollowUp, Incident, LastStep
-from workers.policy.incidents import correct_outage
+from workers.policy.diagnosis.incidents import correct_outage
 
 
 @pytest.mark.parametrize("attempt", [1, 2])

@@ -9,7 +9,7 @@ import pytest
 
 from tests.workers.make import NOW, PEER_GONE, ended, error, rank
 from workers.contract.messages import FailureClass, RankReport
-from workers.policy.verdict import DRILL_EXIT_CODE, SECONDARY, failed, judge, only_secondary, secondary
+from workers.policy.diagnosis.verdict import DRILL_EXIT_CODE, SECONDARY, failed, judge, only_secondary, secondary
 
 USER, MEMORY, DISK, INFRASTRUCTURE, UNKNOWN = (
     FailureClass.USER,
@@ -193,11 +193,11 @@ def raised(type: str, message: str = "") -> RankReport:
             id="our own set-up failed",
         ),
         pytest.param(
-            [raised("keepstep.snapshot.tree.StateUnavailable", "the snapshot of step 4 is gone")],
+            [raised("keepstep.state.tree.StateUnavailable", "the snapshot of step 4 is gone")],
             INFRASTRUCTURE,
             "stale_state",
             1,
-            "keepstep.snapshot.tree.StateUnavailable at train.py:9 in step",
+            "keepstep.state.tree.StateUnavailable at train.py:9 in step",
             id="the state that was to be restored is gone",
         ),
         pytest.param([ended(1, DRILL_EXIT_CODE, drill="exit")], INFRASTRUCTURE, "exit_code", 1, "drill exit", id="exit drill"),

@@ -12,11 +12,11 @@ from keepstep.protocol.verification import SketchHeader, StepVerdict, Verificati
 from tests.workers.make import GENERATION, NOW, RAISED, committed, group, held, look, rank, ranks_seen, recovery, spec, status
 from workers.contract.agent_messages import CheckpointFound, MergedVerdict, RestoreOrder
 from workers.contract.messages import ResumeResult
-from workers.policy.checkpoint_actions import CheckpointState, RequestCheckpoint, SaveCheckpoint, Saved, Unpin
-from workers.policy.group import KEPT_RECORDS, Decision, Group, Stage
-from workers.policy.group_state import EndRequest, VerificationState
+from workers.policy.integrity.verification import VERDICT_S, begin_resume
+from workers.policy.model.checkpoint_actions import CheckpointState, RequestCheckpoint, SaveCheckpoint, Saved, Unpin
+from workers.policy.model.group import KEPT_RECORDS, Decision, Group, Stage
+from workers.policy.model.group_state import EndRequest, VerificationState
 from workers.policy.restart import decide_group
-from workers.policy.verification import VERDICT_S, begin_resume
 
 EXACT, CLOSE, UNVERIFIED, DIFFERS = Verification
 REPEAT = RestoreOrder(Source.MEMORY, 39, newest_step=40, held_step=40)

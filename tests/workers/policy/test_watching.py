@@ -9,11 +9,11 @@ import pytest
 from keepstep.protocol.report import RankPhase
 from tests.workers.make import NOW, ended, group, look, rank, ranks_seen, recovery, silent, spec, status
 from workers.contract.messages import RankReport
-from workers.policy.group import Stage
-from workers.policy.group_state import Recovery
-from workers.policy.incidents import with_phases
-from workers.policy.observation import AgentSeen, Observation
-from workers.policy.watching import EXIT_S, QUIET_S, settled, silence, suspicious_after, training_since
+from workers.policy.diagnosis.incidents import with_phases
+from workers.policy.diagnosis.rank_progress import EXIT_S, QUIET_S, settled, silence, suspicious_after, training_since
+from workers.policy.model.group import Stage
+from workers.policy.model.group_state import Recovery
+from workers.policy.model.observation import AgentSeen, Observation
 
 OPEN = recovery()
 

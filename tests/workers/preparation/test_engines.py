@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from pydantic import ValidationError
 
-from orchestrator.core.spec_runtime import Runtime
-from workers.preparation.engines import AMD, NVIDIA, Engine, digests_of, hidden_variables, is_missing, with_registry
+from orchestrator.core.spec.runtime import Runtime
+from workers.preparation.container_engines import AMD, NVIDIA, Engine, digests_of, hidden_variables, is_missing, with_registry
 
 DIGEST = f"@sha256:{'0' * 64}"
 

@@ -22,23 +22,23 @@ import fsspec
 import psutil
 import pytest
 
-from keepstep.launcher.process_tree import os_state
+from keepstep.system.process_tree import os_state
 from tests.users import NOBODY, needs_root
 from tests.workers.local_agents import led, led_spec
 from tests.workers.local_group import coordinated
 from tests.workers.preparation.images import PREFIX, Podman, pack_python, serving_registry
 from tests.workers.preparation.index import serving_index
 from tests.workers.preparation.nodes import Node, job, output
-from workers.agent.warm_inventory import trim_launchers
 from workers.contract.execs import ExecOrder
 from workers.contract.group_spec import GroupSpec, InputSpec, RuntimeSpec
 from workers.contract.secrets import Secrets
 from workers.evidence.stacks import take_stacks
+from workers.launchers.warm_inventory import trim_launchers
 from workers.preparation import cache
+from workers.preparation.container_engines import ENGINE, OPTIONS, PODMAN, Engine
 from workers.preparation.context import CannotPrepare, UnusableJob
-from workers.preparation.engines import ENGINE, OPTIONS, PODMAN, Engine
 from workers.preparation.image import open_image
-from workers.preparation.pulling import Images
+from workers.preparation.image_pull import Images
 from workers.system.processes import AGENT_MARK, CLUSTER_MARK, container_folder, sweep
 
 pytestmark = pytest.mark.slow

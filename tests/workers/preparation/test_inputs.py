@@ -27,9 +27,9 @@ from workers.contract.group_spec import GroupSpec, InputSpec
 from workers.contract.messages import FailureClass
 from workers.preparation import inputs
 from workers.preparation.context import CannotPrepare, ChangedInput, UnusableJob
-from workers.preparation.listing import encode
+from workers.preparation.input_listing import encode
+from workers.preparation.input_sources import source_of
 from workers.preparation.node import prepare_node
-from workers.preparation.sources import source_of
 
 FILES = {"a.txt": b"first", "empty": b"", "deep/er/b [1]*.bin": bytes(range(256)) * 999}
 

@@ -10,11 +10,11 @@ import pytest
 
 from tests.users import needs_root
 from tests.workers.preparation.nodes import Node, job
-from workers.checkpoint.owner import Fenced
 from workers.contract.messages import Origin
 from workers.coordinator.checkpoint_listing import read_origin
-from workers.preparation.engines import APPTAINER, Engine
-from workers.preparation.pulling import PIN, Images
+from workers.preparation.container_engines import APPTAINER, Engine
+from workers.preparation.image_pull import PIN, Images
+from workers.storage.owner import Fenced
 from workers.system.file_rights import FileUser, file_rights_of
 
 pytestmark = needs_root

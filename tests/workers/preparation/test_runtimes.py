@@ -25,7 +25,7 @@ from tests.workers.preparation.nodes import Node, job, output, version
 from workers.agent.actor import Agent
 from workers.contract.group_spec import InputSpec, RuntimeSpec
 from workers.contract.messages import NodePlace
-from workers.preparation import resolving
+from workers.preparation import resolver
 from workers.preparation.cache import NodeCache
 from workers.preparation.context import CannotPrepare, UnusableJob
 from workers.preparation.lock import Lock
@@ -110,13 +110,13 @@ def test_only_the_first_node_asks_the_index_unless_it_is_lost(
         new_node().prepare(given)
         assert version(waiting.result(), "tool") == "1.0"
     assert not any("choosing" in doing for doing in second.done)
-    monkeypatch.setattr(resolving, "FIRST_NODE_S", 0.05)
+    monkeypatch.setattr(resolver, "FIRST_NODE_S", 0.05)
     assert version(second.prepare(job(tmp_path, packages=("base",)), is_first=False), "base") == "1.0"
 
 
 @pytest.mark.slow
 def test_ten_jobs_that_start_together_build_once(node: Node, index: Index, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resolving, "REUSE_S", 1e12)
+    monkeypatch.setattr(resolver, "REUSE_S", 1e12)
     jobs = [job(tmp_path, {"train.py": str(n)}, {"env": {"LR": str(n)}}, packages=("tool",)) for n in range(10)]
     with ThreadPoolExecutor(10) as pool:
         assert len({runtime.python for runtime in pool.map(node.prepare, jobs)}) == 1

@@ -8,12 +8,12 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from workers.state.inbox import Inbox
-from workers.state.keeping import serve_pieces
-from workers.state.port import Port
-from workers.state.rebuild import serve_parity
-from workers.state.sources import MemorySource, serve
-from workers.state.stripes import serve_stripes
+from workers.replication.inbox import Inbox
+from workers.replication.parity_rebuild import serve_parity
+from workers.replication.peer_server import Port
+from workers.replication.resize_shares import serve_pieces
+from workers.replication.sources import MemorySource, serve
+from workers.replication.stripes import serve_stripes
 
 
 @contextlib.contextmanager

@@ -20,12 +20,12 @@ from safetensors.numpy import load_file
 
 from keepstep.protocol.report import Source
 from keepstep.protocol.verification import Verification
-from keepstep.snapshot.admission import slots_that_fit
-from keepstep.snapshot.format import rank_file
+from keepstep.snapshot.formats.checkpoint_format import rank_file
+from keepstep.snapshot.writing.admission import slots_that_fit
 from tests.workers.local_agents import led_spec
-from workers.checkpoint.owner import OWNER
 from workers.contract.messages import Grant, GroupReport, NodePlace, NodeReport, Outcome
-from workers.state.copy_store import CopyStore
+from workers.replication.copy_store import CopyStore
+from workers.storage.owner import OWNER
 
 if TYPE_CHECKING:
     from tests.workers.local_group import Group
@@ -115,9 +115,9 @@ async def copied(folder: Path, patch: pytest.MonkeyPatch, script: str = PLAIN, *
     """Yield a job whose holder, node 1, has step 1. On several nodes, it has no holder."""
     from tests.workers.local_group import coordinated  # imports Ray
 
-    patch.setattr("workers.policy.copy_holding.TRAINED_S", 0.0)
-    patch.setattr("workers.policy.last_copy.GRANT_S", 0.0)
-    patch.setattr("workers.state.copy_sender.LONG_STEP_S", 0.01)
+    patch.setattr("workers.policy.snapshots.copy_holders.TRAINED_S", 0.0)
+    patch.setattr("workers.policy.recovery.last_copy.GRANT_S", 0.0)
+    patch.setattr("workers.replication.copy_sender.LONG_STEP_S", 0.01)
     patch.setattr("workers.agent.copy_holder.FULL_PERCENT", 101.0)
     async with coordinated(led_spec(folder, deadlock_s=WAIT_S, **changes), patch, script) as group:
         job = Job(group)
@@ -184,7 +184,7 @@ def test_a_copy_that_the_replacement_cannot_fetch_is_saved(tmp_path: Path, monke
     async def scenario() -> None:
         async with copied(tmp_path, monkeypatch) as job:
             await job.lose_node()
-            monkeypatch.setattr("workers.state.fetcher.Fetcher._make_room", fill_memory)
+            monkeypatch.setattr("workers.replication.fetcher.Fetcher._make_room", fill_memory)
             await job.grant(nodes=(NodePlace(job.nodes.next_index, "other"),))
             outcome = await job.group.until(lambda: job.report.outcome, WAIT_S)
             assert (outcome, job.report.unsaved, job.report.checkpoints[0].step) == (Outcome.LOST, None, 1)
@@ -198,10 +198,10 @@ def test_a_copy_that_can_be_neither_fetched_nor_saved_is_fetched_again(tmp_path:
         async with copied(tmp_path, monkeypatch) as job:
             holder: Any = job.group.holders[1].agent
             holder.spec = replace(holder.spec, storage_url=str(tmp_path / "unmounted"))
-            monkeypatch.setattr("workers.policy.last_copy.REFETCH_S", 0.5)
+            monkeypatch.setattr("workers.policy.recovery.last_copy.REFETCH_S", 0.5)
             await job.lose_node()
             with monkeypatch.context() as broken:
-                broken.setattr("workers.state.fetcher.Fetcher._make_room", fill_memory)
+                broken.setattr("workers.replication.fetcher.Fetcher._make_room", fill_memory)
                 await job.grant(nodes=(NodePlace(job.nodes.next_index, "other"),))
                 await job.group.until(lambda: job.report.generation >= 2, WAIT_S)
             await job.train(is_copied=False)
@@ -254,7 +254,7 @@ def test_a_copy_gives_way_to_the_snapshots_of_another_job(tmp_path: Path, monkey
                 return SimpleNamespace(total=4_000_000, used=used, free=4_000_000 - used)
 
             monkeypatch.setattr(shutil, "disk_usage", measure)
-            monkeypatch.setattr("keepstep.snapshot.reclaiming.WAIT_S", WAIT_S)
+            monkeypatch.setattr("keepstep.snapshot.writing.memory_reclaim.WAIT_S", WAIT_S)
             assert await asyncio.to_thread(slots_that_fit, tmp_path, 200_000, 1) == 3
             assert holder.store.list_steps() == [1, 2]
             assert await asyncio.to_thread(slots_that_fit, tmp_path, 1_000_000, 1) == 3
@@ -290,7 +290,7 @@ def test_holders_come_and_go_and_a_frozen_one_delays_nothing(tmp_path: Path, mon
             job.group.kill_holder(2)
             await job.train()
             assert (job.report.generation, job.report.incidents) == (0, ())
-            monkeypatch.setattr("workers.policy.copy_holding.SILENT_S", 1e6)
+            monkeypatch.setattr("workers.policy.snapshots.copy_holders.SILENT_S", 1e6)
             job.group.holders[2].answers.clear()
             os.kill(job.group.actors[0].agent.ranks.pids()[0], signal.SIGKILL)
             await job.train(is_copied=False)
@@ -307,8 +307,8 @@ def test_holders_come_and_go_and_a_frozen_one_delays_nothing(tmp_path: Path, mon
 def test_a_single_process_that_outruns_its_copy_gets_rounds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with copied(tmp_path, monkeypatch) as job:
-            monkeypatch.setattr("workers.state.copy_sender.ASIDE_BYTES", 0)
-            monkeypatch.setattr("workers.state.copy_sender.TRIES", 1000)
+            monkeypatch.setattr("workers.replication.copy_sender.ASIDE_BYTES", 0)
+            monkeypatch.setattr("workers.replication.copy_sender.TRIES", 1000)
             holder: Any = job.group.holders[1].agent
             agent = job.group.actors[0].agent
 

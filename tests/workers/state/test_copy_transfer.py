@@ -15,18 +15,19 @@ from typing import Any
 import numpy as np
 import pytest
 
-from keepstep.snapshot.blocks import BLOCK
-from keepstep.snapshot.slots import HEADER, copy_path, headers, holdings
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.blocks import BLOCK
+from keepstep.snapshot.formats.slots import HEADER, copy_path, headers, holdings
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.tree import StateError
 from tests.workers.state.ports import flip, listening
-from workers.state.channel import Channel
-from workers.state.copy_sender import CopySender, choose_pause
-from workers.state.copy_store import CopyStore, Held, Offer
-from workers.state.lifeline import Lifeline, LifelineWatch, open_lifeline
-from workers.state.port import Port
-from workers.state.rounds import Rounds, Seat
-from workers.state.sources import Read, extents
+from workers.replication.channel import Channel
+from workers.replication.copy_sender import CopySender, choose_pause
+from workers.replication.copy_store import CopyStore, Held, Offer
+from workers.replication.lifeline import Lifeline, LifelineWatch, open_lifeline
+from workers.replication.peer_server import Port
+from workers.replication.rounds import Rounds, Seat
+from workers.replication.sources import Read, extents
 
 SEAT = Seat(0, 0, (0,), 1)
 
@@ -86,12 +87,12 @@ def test_unchanged_blocks_travel_again_only_if_they_are_damaged(pair: Pair, monk
     assert [pair.send(step) // BLOCK for step in (1, 2, 3, 4)] == [8, 8, 0, 0]
     assert pair.list_sound() == [3, 4]
     flip(copy_path(pair.holder, 0, 3), HEADER + BLOCK)
-    monkeypatch.setattr("workers.state.fetcher.RECHECKED", 1.0)
+    monkeypatch.setattr("workers.replication.fetcher.RECHECKED", 1.0)
     assert (pair.send(5) // BLOCK, pair.list_sound()) == (1, [4, 5])
 
 
 def test_changed_blocks_arrive_in_place(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.state.fetcher.MAPPED_BYTES", 3 * BLOCK)
+    monkeypatch.setattr("workers.replication.fetcher.MAPPED_BYTES", 3 * BLOCK)
     for step in (1, 2, 3):
         pair.writer.write(step, {"weights": np.arange(BLOCK + 5) + step}, {"moments": np.arange(BLOCK - 5) * step}, False)
         monkeypatch.setattr(pair, "write", lambda step: None)
@@ -148,8 +149,8 @@ def test_a_job_gets_no_more_than_its_own_memory_for_a_step(pair: Pair) -> None:
 
 
 def test_a_first_transfer_that_lags_ends_before_its_limit(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("workers.state.copy_sender.LAG_S", 0.0)
-    monkeypatch.setattr("workers.state.copy_sender.TRIES", 1)
+    monkeypatch.setattr("workers.replication.copy_sender.LAG_S", 0.0)
+    monkeypatch.setattr("workers.replication.copy_sender.TRIES", 1)
     pair.write(1)
     sender = CopySender(pair.node, SEAT, pair.port.address, lambda: None, lambda: 1, lambda: None)
     until(lambda: sender.problem or sender.step)
@@ -194,7 +195,7 @@ def test_a_sender_that_is_always_overtaken_asks_for_rounds_and_gives_up(pair: Pa
         pair.write(pair.writer.newest + 1)
 
     for name, value in (("ASIDE_BYTES", 0), ("LONG_STEP_S", 0.0), ("TRIES", 2)):
-        monkeypatch.setattr(f"workers.state.copy_sender.{name}", value)
+        monkeypatch.setattr(f"workers.replication.copy_sender.{name}", value)
     CopyStore(pair.holder, train, lambda: None).serve(pair.port)
     train()
     asked: list[bool] = []

@@ -15,20 +15,21 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from keepstep.snapshot.blocks import BLOCK
-from keepstep.snapshot.neighbor import InboxAddress
-from keepstep.snapshot.slots import HEADER, Header, holdings, read_header, slot_path
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.blocks import BLOCK
+from keepstep.snapshot.formats.slots import HEADER, Header, holdings, read_header, slot_path
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.tree import StateError
 from tests.keepstep.peer_nodes import flip
 from tests.workers.make import spec
 from tests.workers.state.ports import listening
-from workers.agent.share_writer import ShareWriter
+from workers.agent.state.share_writer import ShareWriter
 from workers.contract.agent_messages import Fetch, Holder, Repair
 from workers.contract.orders import WriteShare
-from workers.state import fetcher as fetching
-from workers.state.fetcher import Cancelled, Fetcher, Wanted
-from workers.state.sources import Address, Fill, MemorySource, PeerSource, Replica, Source
+from workers.replication import fetcher as fetching
+from workers.replication.fetcher import Cancelled, Fetcher, Wanted
+from workers.replication.sources import Address, Fill, MemorySource, PeerSource, Replica, Source
 from workers.system.background import start_thread
 
 NOISE = np.random.default_rng(0).integers(0, 256, 4 * BLOCK, np.uint8)

@@ -16,16 +16,16 @@ from safetensors.numpy import load_file
 
 from keepstep.protocol.report import Source
 from keepstep.reasons import EventReason
-from keepstep.snapshot.format import rank_file
-from keepstep.snapshot.slots import headers
+from keepstep.snapshot.formats.checkpoint_format import rank_file
+from keepstep.snapshot.formats.slots import headers
 from tests.workers.local_agents import led_spec
 from tests.workers.state.ports import flip
 from workers.agent.actor import Agent
 from workers.checkpoint.catalog import verify
 from workers.contract.messages import Grant, NodePlace
-from workers.policy.group import Stage
-from workers.state.copies import copies
-from workers.state.parity_file import held_parity
+from workers.policy.model.group import Stage
+from workers.replication.copies import copies
+from workers.replication.parity_file import held_parity
 
 if TYPE_CHECKING:
     from tests.workers.local_group import Group

@@ -14,18 +14,19 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from keepstep.snapshot.blocks import BLOCK
-from keepstep.snapshot.neighbor import InboxAddress
-from keepstep.snapshot.slots import Part, SlotPart, headers
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.blocks import BLOCK
+from keepstep.snapshot.formats.slots import Part, SlotPart, headers
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.tree import StateError
 from tests.workers.state.ports import flip, listening
 from workers.contract.agent_messages import HeldParity, Member
-from workers.state.channel import Channel
-from workers.state.parity import SCRUB, Parity
-from workers.state.parity_file import HEAD, Head, drop_parity, held_parity, parity_files, row_at
-from workers.state.rebuild import ParitySource
-from workers.state.sources import Address, MemorySource, Source, size_of
+from workers.replication.channel import Channel
+from workers.replication.parity import SCRUB, Parity
+from workers.replication.parity_file import HEAD, Head, drop_parity, held_parity, parity_files, row_at
+from workers.replication.parity_rebuild import ParitySource
+from workers.replication.sources import Address, MemorySource, Source, size_of
 from workers.system.background import start_thread
 
 EVEN = [[4 * BLOCK]] * 3

@@ -10,20 +10,19 @@ from pathlib import Path
 import pytest
 
 from keepstep.protocol.report import Source
-from keepstep.protocol.round_files import RoundFiles
+from keepstep.protocol.round_files import RoundFiles, Verdict
 from keepstep.reasons import EventReason
-from keepstep.snapshot import room
-from keepstep.snapshot.slot_rule import Verdict
-from keepstep.snapshot.slots import Part, holdings
-from keepstep.snapshot.tree import StateError
+from keepstep.snapshot.formats.slots import Part, holdings
+from keepstep.state.tree import StateError
+from keepstep.system import free_memory
 from tests.keepstep.local_runs import flip_in_slot
 from tests.workers.local_agents import Led, led, led_spec
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import SafeSteps
-from workers.state import round_rules, rounds
-from workers.state.channel import Channel
-from workers.state.parity_file import held_parity
-from workers.state.round_rules import Answer, Call
+from workers.replication import round_rules, rounds
+from workers.replication.channel import Channel
+from workers.replication.parity_file import held_parity
+from workers.replication.round_rules import Answer, Call
 
 pytestmark = pytest.mark.slow
 
@@ -141,7 +140,7 @@ def test_without_room_for_parity_steps_become_safe_without_it_and_the_user_hears
     """The agents see room for a second slot or for parity, but not for both."""
     monkeypatch.setattr(rounds, "RETRY_PARITY_S", 0.01)
     (tmp_path / "meminfo").write_text(f"MemAvailable: {int(2.5 * LARGE * 8) // 1024} kB")
-    monkeypatch.setattr(room, "MEMINFO", tmp_path / "meminfo")
+    monkeypatch.setattr(free_memory, "MEMINFO", tmp_path / "meminfo")
 
     async def test(job: Job) -> None:
         for _ in range(3):

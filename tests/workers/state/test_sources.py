@@ -12,15 +12,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from keepstep.snapshot.blocks import BLOCK
-from keepstep.snapshot.handshake import AGENT_GREETING, NONCE, PROOF
-from keepstep.snapshot.slots import Part, open_slot, slot_path
-from keepstep.snapshot.tree import StateError
-from keepstep.snapshot.writer import RankPosition, SnapshotWriter
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.blocks import BLOCK
+from keepstep.snapshot.formats.slots import Part, open_slot, slot_path
+from keepstep.snapshot.writing.handshake import AGENT_GREETING, NONCE, PROOF
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.tree import StateError
 from tests.workers.state.ports import listening
-from workers.state import port as ports
-from workers.state.channel import Channel
-from workers.state.sources import Address, MemorySource, PeerSource, Read, Source, size_of
+from workers.replication import peer_server as ports
+from workers.replication.channel import Channel
+from workers.replication.sources import Address, MemorySource, PeerSource, Read, Source, size_of
 
 OWN = Address(step=7, world_size=2, rank=1, part=Part.OWN)
 

@@ -17,7 +17,7 @@ from workers.system.unix_users import CannotSwitch, device_groups, make_account,
 
 SWITCHES = """
 import json, os, pwd, fsspec.config
-from workers.agent.rank_environment import node_environment
+from workers.launchers.rank_environment import node_environment
 from workers.system.unix_users import switch_to
 switch_to(pwd.struct_passwd(("daemon", "x", 1, 1, "", "/home/of-the-job", "")))
 env = node_environment(os.environ)

@@ -1,0 +1,1 @@
+"""What all requests share: limits, bodies, errors, pagination, streams and thread pools."""

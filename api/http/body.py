@@ -1,0 +1,169 @@
+"""Reads request bodies with size and time limits, and validates JSON strictly, with one error for each bad field.
+
+Invariants: a client must keep sending; the cost of a body depends on its size, not on its errors; large bodies are parsed in a thread, so
+that they do not block other requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from typing import Any, TypeVar
+
+from fastapi import Depends, Request
+from pydantic import BaseModel, ConfigDict, ValidationError
+from python_multipart.multipart import parse_options_header
+from starlette.datastructures import FormData
+from starlette.formparsers import MultiPartException, MultiPartParser
+
+from api.http import threads
+from api.http.errors import ApiProblem, invalid
+from api.http.request_limits import reserve_memory
+from keepstep.client.submission.job_file import load_json
+from keepstep.common.validation.duplicate_keys import TWICE, Pairs, doubled
+from keepstep.common.validation.json_limits import has_more_entries
+from keepstep.common.validation.limits import MAX_PACKED
+from keepstep.schemas import FieldProblem
+from orchestrator.core.spec import errors
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.spec.value_types import SUBMITTED
+
+MAX_JSON = 1024 * 1024  # bytes
+MAX_ENTRIES = 5000  # in all lists and mappings of a body together; the largest valid job spec has half as many
+LARGE = 16 * 1024  # bytes; larger bodies are parsed in a thread
+STALLED_S, STALLED_BYTES = 30.0, 16 * 1024  # a client that sends fewer bytes in this time has stalled
+MULTIPART = "multipart/form-data"
+MAX_PARTS = 10  # text fields of a multipart form
+CHARSETS = (b"utf-8", b"utf8", b"us-ascii", b"iso-8859-1")  # Starlette would use any codec, and punycode takes quadratic time
+Model = TypeVar("Model", bound=BaseModel)
+
+
+def json_body(model: type[Model], required: bool = True) -> Callable[[Request], Awaitable[Model]]:
+    """Return a dependency that reads ``model`` from the body. Unless ``required``, an empty body means all defaults."""
+
+    async def read(request: Request) -> Model:
+        body = await bounded(request) or (b"" if required else b"{}")
+        return await parse_json(model, body)
+
+    return read
+
+
+async def parse_json(model: type[Model], body: bytes | bytearray) -> Model:
+    """Validate a body without blocking other requests. Raises ApiProblem 422."""
+    return parsed(model, body) if len(body) < LARGE else await threads.BODIES.ask(parsed, model, body)
+
+
+def parsed(model: type[Model], body: bytes | bytearray) -> Model:
+    if has_more_entries(body, MAX_ENTRIES):  # before validation, which is slowest for invalid input
+        message = f"has too many entries; a body may have {MAX_ENTRIES} in all its lists and mappings together"
+        raise invalid([FieldProblem(field="", message=message)])
+    try:
+        made = model.model_validate_json(body, context=SUBMITTED)
+        if model is JobSpec and (written := load_json(body)) != json.loads(body):  # pydantic has read 3.10 as 3.1
+            made = model.model_validate_json(json.dumps(written), context=SUBMITTED)
+    except ValidationError as error:
+        raise invalid(_problems(error, model)) from error
+    if names := list(doubled(json.loads(body, object_pairs_hook=Pairs))):
+        raise invalid([FieldProblem(field=name, message=TWICE) for name in names])
+    return made
+
+
+class NoFields(BaseModel):
+    """The body of a request that takes no fields."""
+
+    model_config = ConfigDict(extra="forbid")
+
+
+no_fields = Depends(json_body(NoFields, required=False))
+
+
+def documented(model: type[BaseModel], required: bool = True) -> dict[str, Any]:
+    """Return the description of the request body for ``openapi_extra``."""
+    schema = {"$ref": f"#/components/schemas/{model.__name__}"}
+    return {"requestBody": {"required": required, "content": {"application/json": {"schema": schema}}}}
+
+
+async def chunks_of(request: Request) -> AsyncIterator[bytes]:
+    """Yield the body as it arrives. Raises ApiProblem 408 if the client stalls."""
+    chunks = aiter(request.stream())
+    waited_s, came = 0.0, 0
+    while True:
+        began = time.monotonic()
+        try:
+            async with asyncio.timeout(STALLED_S - waited_s):
+                chunk = await anext(chunks, None)
+        except TimeoutError as error:
+            detail = f"less than {STALLED_BYTES} bytes of the body came within {STALLED_S:g} s; send the request again"
+            raise ApiProblem(408, "upload_stalled", detail) from error
+        if chunk is None:
+            return
+        waited_s, came = waited_s + time.monotonic() - began, came + len(chunk)
+        if came >= STALLED_BYTES:
+            waited_s, came = 0.0, 0
+        yield chunk
+
+
+async def bounded(request: Request) -> bytearray:
+    """Return the whole body. Raises ApiProblem if it is too large or stalls."""
+    body = bytearray()
+    async for chunk in chunks_of(request):
+        reserve_memory(request, len(chunk))
+        body += chunk
+        if len(body) > MAX_JSON:
+            raise ApiProblem(413, "body_too_large", f"a body may have {MAX_JSON} bytes; put long text into a file of the bundle")
+    return body
+
+
+def media_type(request: Request) -> str:
+    """Return the Content-Type without its parameters."""
+    return request.headers.get("content-type", "").partition(";")[0].strip().lower()
+
+
+class _WholeFormParser(MultiPartParser):
+    """Starlette silently drops the last part of a form that ends too early."""
+
+    has_ended = False
+
+    def on_end(self) -> None:
+        self.has_ended = True
+
+    def close_files(self) -> None:
+        for file in self._files_to_close_on_error:
+            file.close()
+
+
+async def read_form(request: Request, max_files: int) -> FormData:
+    """Read a multipart form. Large files go to disk, without a name. Raises ApiProblem if it is too large, malformed or stalls."""
+    _, options = parse_options_header(request.headers["content-type"])
+    if options.get(b"charset", b"utf-8").lower() not in CHARSETS:
+        raise ApiProblem(400, "refused", "a form must be encoded in UTF-8")
+    parser = _WholeFormParser(request.headers, _form_chunks(request), max_files=max_files, max_fields=MAX_PARTS, max_part_size=MAX_JSON)
+    try:
+        form = await parser.parse()
+    except MultiPartException as error:
+        detail = f"a form may have one archive of code, and {MAX_PARTS} fields of {MAX_JSON} bytes each. {error.message}"
+        raise ApiProblem(400, "refused", detail) from error
+    if not parser.has_ended:
+        parser.close_files()
+        raise ApiProblem(400, "refused", "the form ends before its closing boundary; send the request again")
+    return form
+
+
+async def _form_chunks(request: Request) -> AsyncGenerator[bytes]:
+    size = 0
+    async for chunk in chunks_of(request):
+        if size < MAX_PARTS * MAX_JSON:  # the fields cannot have more, and files go to disk
+            reserve_memory(request, len(chunk))
+        size += len(chunk)
+        if size > MAX_PACKED + MAX_JSON:
+            detail = f"the code is larger than {MAX_PACKED // 1024**2} MiB; leave data out and read it from shared storage"
+            raise ApiProblem(413, "bundle_too_large", detail)
+        yield chunk
+
+
+def _problems(error: ValidationError, model: type[BaseModel]) -> list[FieldProblem]:
+    if error.error_count() == 1 and (only := error.errors()[0])["type"] == "json_invalid":
+        return [FieldProblem(field="", message=f"not valid JSON in UTF-8: {only['msg']}")]
+    return [FieldProblem(field=problem.field, message=problem.message) for problem in errors.problems(error, model)]

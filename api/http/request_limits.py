@@ -1,0 +1,105 @@
+"""Limits each user's open connections, memory and refused changes. Admins are exempt. Each server process counts on its own."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from fastapi import Request
+
+from api.http import connections
+from api.http.errors import ApiProblem
+from orchestrator.errors import Unavailable
+from orchestrator.principal import Principal
+
+USERS_SHARE = 0.75  # of all connections; the rest is for health checks, admins, and requests whose token is not checked yet
+MAX_REFUSALS = 100  # of one user and action in each window
+WINDOW_S = 60.0
+USER_MEMORY = 256 << 20  # bytes; twice the largest body
+RESERVE = "keepstep.reserve"  # key in a request's scope
+
+
+class ConnectionLimiter:
+    """Counts the connections on which a user is being answered. Idle ones do not count, because they give way to new ones."""
+
+    def __init__(self) -> None:
+        self._open: Counter[str] = Counter()
+
+    @contextmanager
+    def admit(self, principal: Principal, limit: int) -> Iterator[None]:
+        """Count a connection until the block ends. Raises ApiProblem 429, or Unavailable if the server is nearly full."""
+        if principal.is_admin:
+            yield
+            return
+        user = principal.user
+        if self._open[user] >= limit:
+            remedy = "close some, or ask an admin to raise the setting user_connections"
+            raise ApiProblem(
+                429, "too_many_connections", f"user {user} has {limit} open requests and streams, which is the limit; {remedy}"
+            )
+        free = int(connections.most() * USERS_SHARE) - self._open.total()
+        if self._open[user] >= free:  # so the last ones go to the users who have the fewest
+            raise Unavailable(f"server: it has too many open requests and streams, and {self._open[user]} of them are yours")
+        self._open[user] += 1
+        try:
+            yield
+        finally:
+            self._open[user] -= 1
+
+
+class MemoryLimiter:
+    """Counts the bytes that a user's requests hold while they wait for the client. Thread pools limit the rest."""
+
+    def __init__(self) -> None:
+        self._held: Counter[str] = Counter()
+
+    @contextmanager
+    def admit(self, principal: Principal) -> Iterator[Callable[[int], None]]:
+        """Yield a function that reserves bytes until the block ends."""
+        user = principal.user
+        reserved = 0
+
+        def reserve(size: int) -> None:
+            nonlocal reserved
+            if self._held[user] + size > USER_MEMORY and not principal.is_admin:
+                problem = f"the open uploads and downloads of user {user} may hold {USER_MEMORY >> 20} MiB of its memory"
+                raise Unavailable(f"server: {problem}; run fewer at once")
+            self._held[user] += size
+            reserved += size
+
+        try:
+            yield reserve
+        finally:
+            self._held[user] -= reserved
+
+
+def reserve_memory(request: Request, size: int) -> None:
+    """Count ``size`` bytes for the user until the request is answered. Call it in the event loop. Raises Unavailable."""
+    if RESERVE in request.scope:  # the login has no user
+        request.scope[RESERVE](size)
+
+
+class RefusalCounter:
+    """Counts refused changes, because each adds an entry to the audit log.
+
+    Actions count separately, so a user whose submits are refused can still cancel jobs."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[tuple[str, str]] = Counter()
+
+    def count(self, principal: Principal, action: str) -> int:
+        return self._counts[principal.user, action]
+
+    def add(self, principal: Principal, action: str) -> None:
+        if principal.is_admin:
+            return
+        if not self._counts:
+            asyncio.get_running_loop().call_later(WINDOW_S, self._counts.clear)
+        self._counts[principal.user, action] += 1
+
+
+def too_many_refusals(principal: Principal) -> ApiProblem:
+    problem = f"{MAX_REFUSALS} such requests of user {principal.user} were refused within {WINDOW_S:g} s, which is the limit"
+    return ApiProblem(429, "too_many_refusals", f"{problem}; correct their errors, and try again in {WINDOW_S:g} s")

@@ -1,0 +1,142 @@
+"""Thread pools that keep requests of one kind from delaying the others.
+
+Invariants: every caller gets an answer or an error in time; calls that hang block only their own pool; a call that cannot start in time
+never runs; admins never wait for a thread that another user holds.
+Logs and metrics have one pool per storage, because jobs may choose their own storage.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
+from functools import partial, wraps
+from inspect import iscoroutinefunction
+from typing import Any, ParamSpec, TypeVar
+from weakref import WeakValueDictionary
+
+from fastapi import Response
+from fastapi.routing import APIRoute
+
+from api.http.pagination import Page
+from orchestrator.errors import Unavailable
+from orchestrator.principal import Principal
+
+PAGE = 50  # default length of a list
+THREADS = 4  # per pool; more would compete with the event loop for the interpreter lock
+ANSWER_S = 20.0  # for a list or part of a file; the client gives up after 30 s
+P = ParamSpec("P")
+T = TypeVar("T")
+_FOR_ADMIN = ContextVar("for_admin", default=False)
+
+
+@contextmanager
+def working_for(principal: Principal) -> Iterator[None]:
+    """Let the block use the threads that each pool reserves for admins, if ``principal`` is one."""
+    before = _FOR_ADMIN.set(principal.is_admin)
+    try:
+        yield
+    finally:
+        _FOR_ADMIN.reset(before)
+
+
+class Threads:
+    """A thread pool for one kind of work. It ends after its last reference and call are gone.
+
+    ``what``: the component to name in errors, such as storage.
+    """
+
+    def __init__(self, name: str, count: int = THREADS, what: str = "storage") -> None:
+        self._shared = ThreadPoolExecutor(count, f"keepstep-{name}")
+        self._reserved = ThreadPoolExecutor(count, f"keepstep-{name}-admin")
+        self._what = what
+
+    @property
+    def _pool(self) -> ThreadPoolExecutor:
+        return self._reserved if _FOR_ADMIN.get() else self._shared
+
+    async def ask(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
+        """Run ``call`` in a thread. Raises Unavailable if it fails with an OSError or takes longer than ``ANSWER_S``."""
+        return await self.within(ANSWER_S, partial(call, *args, **options))
+
+    async def within(self, limit_s: float, call: Callable[[], T]) -> T:
+        """Like ``ask``, with another time limit in seconds."""
+        try:
+            async with asyncio.timeout(limit_s):
+                return await asyncio.get_running_loop().run_in_executor(self._pool, copy_context().run, self._run, call)
+        except (OSError, ImportError) as error:  # ImportError: the storage driver is not installed
+            raise Unavailable(f"{self._what}: {str(error) or f'no answer within {limit_s:g} s'}") from error
+
+    async def each(self, items: Generator[T]) -> AsyncGenerator[T]:
+        """Yield ``items``, producing each in a thread. A slow consumer blocks no thread. Raises as ``ask``."""
+        end = object()
+        try:
+            while (item := await self.ask(next, items, end)) is not end:
+                yield item  # type: ignore[misc]
+        finally:
+            self._pool.submit(_close, items)
+
+    async def run(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
+        """Run ``call`` in a thread without a time limit. Raises Unavailable if it cannot start within ``ANSWER_S``."""
+        future = self._pool.submit(copy_context().run, self._run, partial(call, *args, **options))
+        waiting = asyncio.wrap_future(future)
+        try:
+            done, _ = await asyncio.wait([waiting], timeout=ANSWER_S)
+            if not done and future.cancel():
+                raise Unavailable(f"server: it was busy with other requests of this kind for {ANSWER_S:g} s")
+            return await waiting
+        finally:
+            waiting.cancel()  # and with it ``future``; asyncio would log an error that nothing retrieves
+
+    def _run(self, call: Callable[[], T]) -> T:
+        """Run ``call``. As a method, this keeps the pool alive while a call hangs. Otherwise the next request would create new threads."""
+        return call()
+
+
+class Route(APIRoute):
+    """A route whose endpoint has its own threads, unless it is async. So requests only wait for others of the same kind."""
+
+    def __init__(self, path: str, endpoint: Callable[..., Any], **options: Any) -> None:
+        super().__init__(path, endpoint if iscoroutinefunction(endpoint) else _in_threads(endpoint), **options)
+
+
+def _in_threads(endpoint: Callable[..., T]) -> Callable[..., Awaitable[T | Response]]:
+    usual, long = Threads(endpoint.__name__), Threads(f"{endpoint.__name__}-long", 1)
+
+    def call(**arguments: Any) -> T | Response:
+        answer = endpoint(**arguments)  # serialize pages here, because FastAPI would do it in the event loop
+        return Response(answer.model_dump_json(by_alias=True), media_type="application/json") if isinstance(answer, Page) else answer
+
+    @wraps(endpoint)
+    async def run(**arguments: Any) -> T | Response:
+        is_long = arguments.get("limit", 0) > PAGE  # such a page takes several times as long
+        return await (long if is_long else usual).run(call, **arguments)
+
+    return run
+
+
+def _close(items: Generator[object]) -> None:
+    with suppress(ValueError):  # a thread still hangs in it, and will close it
+        items.close()
+
+
+BODIES = Threads("bodies", 1, "server")  # parsing is pure computation, so a second thread would not help
+BUNDLES = Threads("bundles")
+STREAMS = Threads("streams")  # for following logs and events
+UPLOADS = Threads("uploads", 2)  # few, because checking a bundle keeps a core busy for seconds
+DOWNLOADS = Threads("downloads")
+_LOGS = WeakValueDictionary[str | None, Threads]()
+_METRICS = WeakValueDictionary[str | None, Threads]()
+LOG_THREADS = 2  # formatting keeps a core busy: with 4 threads, other requests took twice as long, and logs arrived later too
+
+
+def metrics(storage: str | None) -> Threads:
+    """Return the pool for the metric history of jobs with this ``checkpoint.storage``."""
+    return _METRICS.setdefault(storage, Threads("metric-history", 2))
+
+
+def logs(storage: str | None) -> Threads:
+    """Return the pool for logs of jobs with this ``checkpoint.storage``."""
+    return _LOGS.setdefault(storage, Threads("logs", LOG_THREADS))

@@ -1,0 +1,73 @@
+"""The joining machine's side: runs all checks, and gets Ray's token if they pass. This leaves nothing on the machine."""
+
+from __future__ import annotations
+
+import socket
+import time
+from contextlib import nullcontext
+from dataclasses import replace
+
+from api.joining import messages
+from api.joining.membership import Membership
+from api.joining.pinned_server import PinnedServer
+from keepstep.client.errors import SettingsError
+from orchestrator.adapters.ray.cluster.capacity import machine_name
+from orchestrator.adapters.ray.cluster.network_node import Machine
+from orchestrator.adapters.ray.existing_cluster import split_address
+from workers.health import admission, storage_proof
+from workers.health.admission import Finding, Problem, run_check
+from workers.system.ray_tls import own_hosts
+
+
+def apply(url: str, token: str, machine: Machine) -> Membership:
+    """Return this machine's membership. Raises SettingsError with a line for each failed check, and as ``PinnedServer``."""
+    server = PinnedServer(url, token)
+    sent_at = time.time()
+    facts = server.ask(messages.FACTS, None, messages.ServerFacts)
+    clock = run_check("clock", admission.check_clock, sent_at, facts.time, time.time())
+    if split_address(facts.head)[0] in own_hosts():
+        raise SettingsError("this machine runs the server, so it is in the cluster already; run this line on the other machines")
+
+    failed = [finding for finding in (*_check_machine(server, facts, machine), clock) if not finding.ok]
+    name = machine.name or machine_name()  # stored, because a cloud may rename the host with each new address
+    try:
+        address = _find_own_address(facts.head, machine.address)
+        pledging = nullcontext("") if failed else storage_proof.leave_pledge(facts.storage)
+        with admission.listening(address) as ports, pledging as pledge:
+            checks = [finding.name for finding in failed]
+            request = messages.JoinRequest(name=name, address=address, ports=ports, failed_checks=checks, pledge=pledge)
+            verdict = server.ask(messages.JOIN, request, messages.JoinVerdict, source=address)
+    except Problem as problem:
+        verdict = messages.JoinVerdict(problems=[f"address: {problem}; {problem.remedy}"], ray_token=None)
+    except storage_proof.StorageUnusable as error:
+        raise SettingsError(f"storage: {facts.storage} has stopped working here ({error}); fix that, and try again") from None
+    if verdict.ray_token is None:
+        raise SettingsError(*(f"{finding.name}: {finding.sentence}" for finding in failed), *verdict.problems)
+    return Membership(head=facts.head, ray_token=verdict.ray_token, storage=facts.storage, machine=replace(machine, name=name))
+
+
+def _check_machine(server: PinnedServer, facts: messages.ServerFacts, machine: Machine) -> list[Finding]:
+    def ask_server(nonce: str) -> str | None:
+        return server.ask(messages.STORAGE, messages.StorageChallenge(nonce=nonce), messages.StorageResponse).problem
+
+    host, port = split_address(facts.head)
+    return [
+        run_check("versions", admission.check_versions, facts.versions),
+        run_check("ports", admission.check_ports, host, [port, *facts.ports]),  # before the slow checks, because these ports close
+        run_check("storage", storage_proof.check_storage, facts.storage, ask_server),
+        run_check("shared memory", admission.check_shared_memory),
+        run_check("GPUs", admission.check_gpus, machine.gpus),
+    ]
+
+
+def _find_own_address(head: str, chosen: str | None) -> str:
+    """Return the address from which this machine reaches the head. That sends no packet. Raises Problem."""
+    host, port = split_address(head)
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.bind((chosen or "", 0))
+            probe.connect((host, port))
+            return str(probe.getsockname()[0])
+    except OSError as error:
+        problem = f"this machine cannot reach {host} from {chosen or 'any address'} ({error.strerror})"
+        raise Problem(problem, "name its address in the server's network with --address") from None

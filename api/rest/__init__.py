@@ -1,0 +1,1 @@
+"""The REST API and its OpenAPI description. Start with ``routes.jobs``."""

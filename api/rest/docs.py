@@ -1,0 +1,102 @@
+"""Serves the API description: /openapi.json for programs, /docs for browsers.
+
+Both work without a token, because they reveal nothing secret. API calls from the page need the token or a session.
+The page loads nothing from other hosts.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+from functools import cache
+from importlib.resources import files
+from typing import Any
+
+from fastapi import APIRouter, FastAPI, Response
+from fastapi.openapi.utils import get_openapi
+from fastapi.responses import HTMLResponse
+from fastapi.staticfiles import StaticFiles
+from pydantic import TypeAdapter
+
+from api.http import threads
+from api.rest import examples
+from api.rest.openapi import describe_fields, with_names
+from api.rest.routes import jobs, join, live_inspection, nodes, profiles, projects, receivers, users
+from keepstep.schemas import Problem
+
+SCRIPT = 'SwaggerUIBundle({url: "openapi.json", dom_id: "#page", deepLinking: true, validatorUrl: null});'
+POLICY = {
+    "default-src": "'none'",
+    "script-src": f"'self' 'sha256-{base64.b64encode(hashlib.sha256(SCRIPT.encode()).digest()).decode()}'",
+    "style-src": "'self'",
+    "img-src": "'self' data:",
+    "connect-src": "'self'",
+    "base-uri": "'none'",
+    "form-action": "'none'",
+    "frame-ancestors": "'none'",
+}
+HEADERS = {"Content-Security-Policy": "; ".join(f"{kind} {allowed}" for kind, allowed in POLICY.items())}
+PAGE = f"""<!doctype html>
+<html lang="en">
+<meta charset="utf-8">
+<meta name="viewport" content="width=device-width, initial-scale=1">
+<title>KeepStep API</title>
+<link rel="icon" href="data:,">
+<link rel="stylesheet" href="docs/swagger-ui.css">
+<div id="page"></div>
+<script src="docs/swagger-ui-bundle.js"></script>
+<script>{SCRIPT}</script>
+</html>
+"""
+
+
+def install(app: FastAPI) -> None:
+    """Add the description to ``app``. It covers all routes that exist at the first request for it."""
+    router = APIRouter(include_in_schema=False, route_class=threads.Route)
+
+    @cache
+    def document() -> bytes:
+        return json.dumps(described(app)).encode()
+
+    @router.get("/openapi.json")
+    def openapi() -> Response:
+        return Response(document(), media_type="application/json")
+
+    @router.get("/docs")
+    async def page() -> HTMLResponse:
+        return HTMLResponse(PAGE, headers=HEADERS)
+
+    app.include_router(router)
+    app.mount("/docs", StaticFiles(directory=str(files("fastapi_offline") / "static")))  # Swagger UI
+
+
+def described(app: FastAPI) -> dict[str, Any]:
+    """Return FastAPI's description, plus the token and the models of bodies that routes read themselves."""
+    schema = with_names(get_openapi(title=app.title, version=app.version, description=app.description, routes=app.routes))
+    components = schema["components"]
+    models: tuple[Any, ...] = (
+        *jobs.component_models(),
+        *nodes.BODIES,
+        *live_inspection.BODIES,
+        *users.BODIES,
+        *receivers.BODIES,
+        join.InvitationRequest,
+        projects.ProjectRequest,
+        profiles.ProfileRequest,
+        Problem,
+    )
+    _, definitions = TypeAdapter.json_schemas(
+        [(model, "validation", TypeAdapter(model)) for model in models], ref_template="#/components/schemas/{model}"
+    )
+    components["schemas"].update(definitions["$defs"])
+    for name, example in examples.BODIES.items():
+        components["schemas"][name]["examples"] = [example]
+    for name in ("JobSpec", "Success"):  # their hidden fields are valid, so clients that check against the schema must allow them
+        del components["schemas"][name]["additionalProperties"]
+    describe_fields(components["schemas"])
+    components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer"}}
+    schema["security"] = [{"token": []}]
+    for path in ("/healthz", "/readyz"):
+        schema["paths"][path]["get"]["security"] = []
+    return schema

@@ -1,0 +1,62 @@
+"""Join tokens, and the requests of `keepstep join`. Those are not in the public API, and ``auth`` checks their token."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from fastapi import APIRouter, Depends, Request
+from pydantic import BaseModel, ConfigDict, Field
+
+from api.http.body import documented as body
+from api.http.body import json_body
+from api.http.errors import documented
+from api.joining import messages
+from api.joining.gate import THREADS, gate_of
+from api.joining.tokens import LIFETIME_S
+from api.rest.dependencies import ServerContext
+from api.rest.routes.users import require_token
+from api.security import auth, credentials
+from keepstep import schemas
+
+router = APIRouter(tags=["nodes"])
+machine_router = APIRouter(include_in_schema=False)
+
+
+class InvitationRequest(BaseModel):
+    """How long machines can join."""
+
+    model_config = ConfigDict(extra="forbid", strict=True)
+    expires_in_s: float = Field(LIFETIME_S, ge=1, le=31536000, description="Seconds until the token expires, 1 to 31536000.")
+
+
+@router.post(
+    "/join-tokens",
+    summary="Create a join token",
+    status_code=201,
+    responses=documented(409, 413, 422),
+    openapi_extra=body(InvitationRequest, required=False),
+)
+async def create_join_token(
+    here: ServerContext, request: Request, asked: Annotated[InvitationRequest, Depends(json_body(InvitationRequest, required=False))]
+) -> schemas.Invitation:
+    """Returns the line that adds machines to the cluster. Its token also ends with the token that you send. Returns 409 unless the server
+    runs as `keepstep up --host ADDRESS`."""
+    require_token(request)
+    return gate_of(request).invite(asked.expires_in_s, here.principal.token_id or "")
+
+
+@machine_router.post(messages.FACTS)
+async def describe_server(request: Request) -> messages.ServerFacts:
+    return await gate_of(request).describe()
+
+
+@machine_router.post(messages.STORAGE)
+async def prove_storage(
+    request: Request, asked: Annotated[messages.StorageChallenge, Depends(json_body(messages.StorageChallenge))]
+) -> messages.StorageResponse:
+    return await THREADS.run(gate_of(request).respond, asked)
+
+
+@machine_router.post(messages.JOIN)
+async def join(request: Request, asked: Annotated[messages.JoinRequest, Depends(json_body(messages.JoinRequest))]) -> messages.JoinVerdict:
+    return await THREADS.run(gate_of(request).decide, asked, credentials.address_of(request), request.scope[auth.ISSUER])

@@ -1,0 +1,29 @@
+"""Links that sign a browser in."""
+
+from __future__ import annotations
+
+from fastapi import APIRouter, Request
+from pydantic import BaseModel, Field
+
+from api.http import connections
+from api.http.body import no_fields
+from api.http.errors import documented
+from api.rest.dependencies import ServerContext
+from api.rest.routes.users import require_token
+from api.security import credentials, sessions
+
+router = APIRouter(tags=["web pages"])
+
+
+class LoginLink(BaseModel):
+    """A link that works once."""
+
+    path: str = Field(description="Append it to the server's address. Add `&next=/nodes` to choose the first page.")
+    expires_in_s: int = Field(description="Seconds until the link expires.")
+
+
+@router.post("/login-links", summary="Create a login link", status_code=201, dependencies=[no_fields], responses=documented(403, 413))
+async def create_login_link(here: ServerContext, request: Request) -> LoginLink:
+    """The first browser that opens the link gets a session. This call needs the token, so that a session cannot extend itself."""
+    require_token(request)
+    return LoginLink(path=f"{connections.LOGIN}?code={credentials.of(request).links.create(here.principal)}", expires_in_s=sessions.LINK_S)

@@ -1,0 +1,66 @@
+"""The history of the metrics that a job passes to ``run.step``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated
+
+from fastapi import APIRouter, Query, Response
+
+from api.http import threads
+from api.http.errors import documented
+from api.http.pagination import Page
+from api.rest.dependencies import Ref, ServerContext
+from keepstep import schemas
+from keepstep.protocol.status_page import MAX_STEP
+from orchestrator.services.jobs.results.metric_history import POINTS, Curves, MetricHistory
+
+router = APIRouter(prefix="/jobs/{ref}/metrics", tags=["history"], responses=documented(404, 409, 422), route_class=threads.Route)
+Names = Annotated[
+    list[str] | None,
+    Query(max_length=500, description="Only these metrics. Separate names with commas, or repeat this up to 500 times. Default: all."),
+]
+FromStep = Annotated[int, Query(ge=0, le=MAX_STEP, description="The first step to include, 0 to 2^53 - 1.")]
+
+
+@router.get("", summary="Get a job's metrics as curves", response_model=Page[schemas.Metric])
+async def metric_curves(
+    here: ServerContext,
+    ref: Ref,
+    names: Names = None,
+    from_step: FromStep = 0,
+    to_step: Annotated[int, Query(ge=0, le=MAX_STEP, description="The last step to include, 0 to 2^53 - 1.")] = MAX_STEP,
+    points: Annotated[int, Query(ge=1, le=10_000, description="Maximum number of points per metric, 1 to 10000.")] = POINTS,
+) -> Response:
+    """One series per metric across all attempts and restarts, ordered by name. A repeated step appears once, with its newest value.
+    Metrics without a value in the range are left out. The answer is always a single page with at most 100,000 points."""
+    return await _answer(here, ref, lambda history: (history.curves(_split(names), from_step, to_step, points), None))
+
+
+@router.get("/values", summary="Export every value of a job's metrics", response_model=Page[schemas.Metric])
+async def metric_values(
+    here: ServerContext,
+    ref: Ref,
+    names: Names = None,
+    from_step: FromStep = 0,
+    cursor: Annotated[int, Query(ge=0, le=MAX_STEP, description="`next_cursor` from the previous page, 0 to 2^53 - 1.")] = 0,
+) -> Response:
+    """Each page continues the series of the previous one, with up to 65,536 points. A page may be empty even though more follow."""
+    return await _answer(here, ref, lambda history: history.values(_split(names), max(from_step, cursor)))
+
+
+def _split(names: list[str] | None) -> set[str]:
+    """Keep each whole text too, because a name may contain commas."""
+    return {name for text in names or () for name in (text, *text.split(",")) if name}
+
+
+async def _answer(here: ServerContext, ref: str, read: Callable[[MetricHistory], tuple[Curves, int | None]]) -> Response:
+    job = await threads.STREAMS.run(here.service.job, ref)
+
+    def body() -> str:
+        curves, following = read(here.metrics_of(job))
+        items = [schemas.Metric(name=name, points=points) for name, points in curves.items()]
+        cursor = None if following is None else str(following)
+        return Page[schemas.Metric].model_construct(items=items, next_cursor=cursor).model_dump_json()  # validation would copy every point
+
+    return Response(await threads.metrics(job.spec.checkpoint.storage).ask(body), media_type="application/json")

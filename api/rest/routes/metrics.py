@@ -1,0 +1,171 @@
+"""Metrics for Prometheus."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from fastapi import APIRouter, Response
+from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from prometheus_client.metrics_core import Metric
+from prometheus_client.registry import Collector
+
+from api.http import threads
+from api.http.errors import documented
+from api.rest.dependencies import ServerContext
+from orchestrator.core.insights.metrics import JobMetrics, Spread
+from orchestrator.core.ledger.totals import Totals
+from orchestrator.core.nodes.advice import NodeStatus
+from orchestrator.core.nodes.records import KEEPSTEP, Alarms, NodeRecord
+from orchestrator.errors import Unavailable
+from orchestrator.loop.reconciler import Work
+from orchestrator.services.node_service import NodeView
+from workers.contract.health import Usage
+from workers.contract.timesheet import Bucket
+
+router = APIRouter(tags=["health"], route_class=threads.Route)
+TEXT: dict[int | str, dict[str, Any]] = {200: {"description": "Metrics in Prometheus text format", "content": {"text/plain": {}}}}
+
+
+@router.get("/metrics", summary="Get Prometheus metrics", response_class=Response, responses={**TEXT, **documented()})
+def metrics(here: ServerContext) -> Response:
+    """Job and node metrics come from the database, so they survive restarts and are the same on every server. They are missing while the
+    database does not respond."""
+    found: list[Metric] = []
+    with suppress(Unavailable):  # metrics of this process do not need the database
+        found += _of_loop(here.status.pass_age_s())
+        found += _of_jobs(here.queries.figures(), here.clock.now())
+        found += _of_usage(here.costs.overall(), here.costs.currency)
+        nodes = here.nodes.stored()
+        found += _of_nodes(nodes, here.nodes.head(), here.nodes.alarms())
+        found += _of_gpus(here.nodes.usage(nodes))
+    registry = CollectorRegistry()
+    registry.register(_Collected([*found, *_of_server(here.status.work(), here.status.database_failures())]))
+    return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
+
+
+class _Collected(Collector):
+    """A fixed list of metrics, for one response."""
+
+    def __init__(self, metrics: Iterable[Metric]) -> None:
+        self._metrics = list(metrics)
+
+    def collect(self) -> Iterator[Metric]:
+        return iter(self._metrics)
+
+
+def _of_jobs(figures: JobMetrics, now: float) -> Iterator[Metric]:
+    jobs = GaugeMetricFamily("keepstep_jobs", "Jobs by state.", labels=["state"])
+    for state, count in figures.jobs.items():
+        jobs.add_metric([state], count)
+    yield jobs
+    yield GaugeMetricFamily("keepstep_jobs_unreachable", "Jobs whose processes KeepStep cannot reach.", value=figures.unreachable)
+    yield _histogram("keepstep_queue_wait_seconds", "Time from submit to the first placement.", {(): figures.queue_wait}, [])
+    yield _histogram("keepstep_start_seconds", "Time from submit to the first step.", {(): figures.start}, [])
+    recovery: dict[tuple[str, ...], Spread] = {(cause,): spread for cause, spread in figures.recovery.items()}
+    yield _histogram(
+        "keepstep_recovery_seconds",
+        "Time from a failure to the next new step, or to the relaunch of scripts that report no steps. Without drills.",
+        recovery,
+        ["cause"],
+    )
+    lost = CounterMetricFamily("keepstep_lost_steps", "Steps repeated after failures.", labels=["cause"])
+    for cause, steps in figures.lost_steps.items():
+        lost.add_metric([cause], steps)
+    yield lost
+    failures = CounterMetricFamily("keepstep_failures", "Failures of jobs, without drills.", labels=["cause", "class"])
+    for labels, count in figures.failures.items():
+        failures.add_metric(list(labels), count)
+    yield failures
+    yield GaugeMetricFamily("keepstep_checkpoints", "Checkpoints in storage.", value=figures.checkpoints)
+    waited = 0.0 if figures.waiting_since is None else max(0.0, now - figures.waiting_since)
+    yield GaugeMetricFamily("keepstep_longest_wait_seconds", "How long the oldest waiting job has waited. 0 if none waits.", value=waited)
+    text = "Time since the newest intact checkpoint of each job that trains and reports steps, at most the age of its attempt."
+    ages = GaugeMetricFamily("keepstep_checkpoint_age_seconds", text, labels=["job_id"])
+    for job_id, at in figures.checkpointed_at.items():
+        ages.add_metric([job_id], max(0.0, now - at))
+    yield ages
+
+
+def _of_usage(totals: Totals, currency: str | None) -> Iterator[Metric]:
+    """These are gauges, because the newest seconds can change their bucket. Prometheus would read that as the reset of a counter."""
+    for name, what, amounts, factor in (
+        ("keepstep_held_seconds", "Time in which jobs held nodes", totals.seconds, 1),
+        ("keepstep_held_gpu_seconds", "GPU time that jobs held", totals.gpu_hours, 3600),
+        ("keepstep_held_cpu_seconds", "Core time that jobs held", totals.cpu_hours, 3600),
+    ):
+        family = GaugeMetricFamily(name, f"{what}, including deleted jobs.", labels=["bucket"])
+        for bucket in Bucket:
+            family.add_metric([bucket], factor * amounts.get(bucket, 0.0))
+        yield family
+    cost = GaugeMetricFamily("keepstep_cost", "Cost of all held time that has a price.", labels=["bucket", "currency"])
+    if currency is not None:
+        for bucket in Bucket:
+            cost.add_metric([bucket, currency], totals.costs.get(bucket, 0.0))
+    yield cost
+    yield GaugeMetricFamily("keepstep_missing_prices", "Prices that keepstep_cost lacks.", value=len(totals.missing_prices))
+
+
+def _of_nodes(views: Sequence[NodeView], head: NodeRecord | None, alarms: Alarms) -> Iterator[Metric]:
+    nodes = GaugeMetricFamily("keepstep_nodes", "Nodes by status. A machine with several workers counts once.", labels=["status"])
+    for status in NodeStatus:
+        nodes.add_metric([status], sum(view.advice.status is status for view in views))
+    conditions = GaugeMetricFamily("keepstep_node_conditions", "Conditions that hold now.", labels=["node", "type", "severity"])
+    records = [view.record for view in views] + ([head] if head and head.seen.is_server else [])
+    for labels, count in Counter((record.name, c.type, c.severity) for record in records for c in record.conditions).items():
+        conditions.add_metric(labels, count)
+    cordons = GaugeMetricFamily("keepstep_node_cordoned", "1 for each cordon, by keepstep, a person or the cloud.", labels=["node", "by"])
+    for view in views:
+        for by, cordon in ((KEEPSTEP, view.record.automatic), ("person", view.record.manual), ("cloud", view.record.notice)):
+            if cordon is not None:
+                cordons.add_metric([view.record.name, by], 1)
+    yield from (nodes, conditions, cordons)
+    tripped = alarms.breaker_since is not None
+    yield GaugeMetricFamily("keepstep_breaker_tripped", "1 while the circuit breaker stops automatic cordons.", value=tripped)
+
+
+def _of_gpus(usage: Mapping[str, Usage]) -> Iterator[Metric]:
+    labels = ["node", "gpu", "job_id"]
+    busy = GaugeMetricFamily("keepstep_gpu_utilization_ratio", "Share of the time in which a GPU computes, 0 to 1.", labels=labels)
+    memory = GaugeMetricFamily("keepstep_gpu_memory_ratio", "Share of a GPU's memory that is in use, 0 to 1.", labels=labels)
+    for node, sample in usage.items():
+        for gpu in sample.gpus:
+            for family, percent in ((busy, gpu.busy_percent), (memory, gpu.memory_percent)):
+                if percent is not None:
+                    family.add_metric([node, str(gpu.index), gpu.job_id or ""], percent / 100)
+    yield from (busy, memory)
+
+
+def _of_loop(age: float | None) -> Iterator[Metric]:
+    yield GaugeMetricFamily(
+        "keepstep_reconciler_pass_age_seconds",
+        "Time since the leading server last finished a pass. +Inf before the first.",
+        value=math.inf if age is None else age,
+    )
+
+
+def _of_server(work: Work | None, database_failures: int) -> Iterator[Metric]:
+    failed = "Transactions of this server that failed because the database did not respond."
+    yield CounterMetricFamily("keepstep_database_failures", failed, value=database_failures)
+    if work is None:
+        return
+    passes = "Reconciler passes that this server has finished, and their duration."
+    yield CounterMetricFamily("keepstep_reconciler_passes", passes, value=work.passes)
+    yield CounterMetricFamily("keepstep_reconciler_pass_seconds", passes, value=work.seconds)
+    yield CounterMetricFamily("keepstep_reconciler_refused", "Passes that failed because the database did not respond.", value=work.refused)
+    yield CounterMetricFamily("keepstep_reconciler_errors", "Unexpected errors in the reconciler.", value=work.errors)
+    leads = "1 if this server leads, so that its reconciler manages all jobs, else 0."
+    yield GaugeMetricFamily("keepstep_reconciler_leads", leads, value=work.leads)
+    yield CounterMetricFamily("keepstep_leases_lost", "How often another server took over from this one.", value=work.leases_lost)
+
+
+def _histogram(name: str, text: str, spreads: dict[tuple[str, ...], Spread], labels: list[str]) -> Metric:
+    family = HistogramMetricFamily(name, text, labels=labels)
+    for values, spread in spreads.items():
+        buckets = [*((str(bound), within) for bound, within in zip(spread.bounds, spread.within, strict=True)), ("+Inf", spread.count)]
+        family.add_metric(list(values), buckets, spread.total)
+    return family

@@ -1,0 +1,95 @@
+"""The targets of notices: webhooks, mail and chat."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from fastapi import APIRouter, Depends, Path
+from pydantic import BaseModel, ConfigDict, Field, StringConstraints, field_validator
+
+from api.http import threads
+from api.http.body import documented as body
+from api.http.body import json_body, no_fields
+from api.http.errors import documented
+from api.http.pagination import Page, page_of
+from api.http.timestamps import utc, utc_or_none
+from api.rest.dependencies import Cursor, Limit, ServerContext
+from api.rest.routes.users import Membership
+from keepstep import schemas
+from orchestrator.core.notifications.messages import NoticeEvent
+from orchestrator.core.notifications.receivers import MAX_URL, Target
+from orchestrator.core.spec.value_types import NAME_RULE, refuse
+
+router = APIRouter(tags=["notices"], route_class=threads.Route)
+Name = Annotated[str, Path(min_length=1, max_length=63, description="The target's name, 1 to 63 characters.")]
+EVENTS = f"The events that it gets, up to 50 of {', '.join(NoticeEvent)}. Empty: all."
+
+
+class TargetRequest(BaseModel):
+    """A new target."""
+
+    model_config = ConfigDict(extra="forbid", strict=True)
+    name: Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9._-]*$", max_length=63)] = Field(description=f"{NAME_RULE}.")
+    project: Membership = Field(description=f"The project whose notices it gets: `*` for all, or {NAME_RULE}.")
+    url: str = Field(description=f"A webhook's URL, or Apprise's URL of a mailbox or chat, up to {MAX_URL} characters. It is a secret.")
+    events: list[NoticeEvent] = Field([], max_length=50, description=EVENTS)
+
+    @field_validator("url", mode="before")
+    @classmethod
+    def _text(cls, value: object) -> object:
+        if not isinstance(value, str):
+            raise refuse("must be one URL, as a string")  # the usual message would quote the value
+        return value
+
+
+class TargetChange(BaseModel):
+    """What to change about a target."""
+
+    model_config = ConfigDict(extra="forbid", strict=True)
+    events: list[NoticeEvent] = Field(max_length=50, description=EVENTS)
+
+
+BODIES = (TargetRequest, TargetChange)
+
+
+def _answer(target: Target, waiting: int) -> schemas.Target:
+    health = target.health
+    return schemas.Target(
+        name=target.name, project=target.project, service=target.service, events=list(target.events), created_at=utc(target.created_at),
+        waiting=waiting, dropped=health.dropped, failing=health.failures > 0, last_sent_at=utc_or_none(health.sent_at),
+        last_failed_at=utc_or_none(health.failed_at), last_error=health.error,
+    )  # fmt: skip
+
+
+@router.get("/targets", summary="List the targets of notices")
+def targets(here: ServerContext, limit: Limit = 50, cursor: Cursor = None) -> Page[schemas.Target]:
+    """By name, with when each last failed and why. The server's setting `webhook_url` appears as a target of that name."""
+    (found, following), waiting = page_of(here.targets.all(), limit, cursor), here.targets.waiting()
+    return Page[schemas.Target](items=[_answer(target, waiting.get(target.id, 0)) for target in found], next_cursor=following)
+
+
+@router.post("/targets", summary="Add a target", status_code=201, responses=documented(409, 413), openapi_extra=body(TargetRequest))
+def add_target(here: ServerContext, asked: Annotated[TargetRequest, Depends(json_body(TargetRequest))]) -> schemas.NewTarget:
+    """For a webhook, the answer has the signing secret. Returns 409 if the name is taken."""
+    target, secret = here.targets.add(asked.name, asked.project, asked.url, asked.events)
+    return {**_answer(target, 0), "secret": secret}
+
+
+@router.post("/targets/{name}", summary="Change a target", responses=documented(404, 409, 413), openapi_extra=body(TargetChange))
+def change_target(here: ServerContext, name: Name, asked: Annotated[TargetChange, Depends(json_body(TargetChange))]) -> schemas.Target:
+    """Notices that wait already are still sent. To change the URL or the project, remove the target and add it again."""
+    target = here.targets.change(name, asked.events)
+    return _answer(target, here.targets.waiting().get(target.id, 0))
+
+
+@router.post("/targets/{name}/test", summary="Send a test notice", responses=documented(404, 413), dependencies=[no_fields])
+def test_target(here: ServerContext, name: Name) -> schemas.TargetTest:
+    """Sends the event `Test` once, and waits up to 25 s for the receiver. Returns 200 even if that fails."""
+    result = here.targets.test(name)
+    return schemas.TargetTest(sent=not result.error, error=result.error)
+
+
+@router.delete("/targets/{name}", summary="Remove a target", status_code=204, responses=documented(404, 409))
+def remove_target(here: ServerContext, name: Name) -> None:
+    """Also removes the notices that wait for it."""
+    here.targets.remove(name)

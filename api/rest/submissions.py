@@ -1,0 +1,170 @@
+"""Reads what a user submits: a job spec in JSON or YAML, or a form with the spec and the code.
+
+Invariants: a spec never makes the server read its own files or environment; the code's temporary files end with the request.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import IO, Any
+
+import yaml
+from fastapi import Request
+from starlette.datastructures import FormData, UploadFile
+
+from api.http import body, threads
+from api.http.errors import ApiProblem, invalid
+from api.rest.examples import BODIES
+from keepstep.client.errors import BadInput
+from keepstep.client.submission import job_file
+from keepstep.common.validation.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
+from keepstep.common.validation.secret_detection import find_written_secret
+from keepstep.schemas import FieldProblem
+from orchestrator.adapters.storage.code_archives import StagedBundle, stage_bundle
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.use_cases import UseCases
+
+LIMITS = f"{MAX_PACKED // 1024**2} MiB packed, {MAX_UNPACKED // 1024**2} MiB unpacked, {MAX_ENTRIES} entries"
+STORE_S = 240.0  # to check and store a bundle; the client gives up after 300 s
+PARSING = threads.Threads("job-files", 2, "server")  # separate, because large YAML takes seconds
+GENERIC_TYPES = ("application/x-www-form-urlencoded", "application/octet-stream", "text/plain")  # the defaults of curl and others
+USAGE = "send `-F spec=@job.yaml -F code=@code.zip`"
+TOO_LARGE = f"has more than {body.MAX_JSON} bytes; put long text into a file of the code"
+PARTS = {
+    "spec": "The job file, in YAML or JSON.",
+    "code": f"A zip or tar.gz. Its top becomes the working directory, in place of `working_dir`. At most {LIMITS}.",
+}
+
+
+@dataclass(frozen=True)
+class Submission:
+    """``code``: what came with the request. ``spec.bundle`` names it."""
+
+    spec: JobSpec
+    code: StagedBundle | None = None
+
+
+def describe_body() -> dict[str, Any]:
+    """Return the three kinds of request body for ``openapi_extra``."""
+    described = body.documented(JobSpec)
+    content = described["requestBody"]["content"]
+    example = yaml.safe_dump(BODIES["JobSpec"], sort_keys=False)
+    content["application/yaml"] = {"schema": {"type": "string"}, "example": example}
+    parts = {name: {"type": "string", "format": "binary", "description": text} for name, text in PARTS.items()}
+    content[body.MULTIPART] = {"schema": {"type": "object", "required": ["spec"], "properties": parts}}
+    return described
+
+
+async def read_submission(request: Request) -> AsyncIterator[Submission]:
+    """Yield the validated submission, as a dependency. Raises ApiProblem, BadBundle, Unavailable."""
+    if body.media_type(request) != body.MULTIPART:
+        yield Submission(await _read_spec(request))
+        return
+    form = await body.read_form(request, max_files=len(PARTS))
+    try:
+        _check_parts(form)
+        written = await _read_part(form["spec"])
+        fields = await PARSING.ask(_parse_job_file, written)
+        upload = form.get("code")
+        if not isinstance(upload, UploadFile):
+            yield Submission(await PARSING.ask(validate_spec, fields))
+            return
+        if fields.get("bundle") is not None:
+            raise _refusal("bundle", "give either bundle or the form's `code`, not both")
+        fields.pop("working_dir", None)
+        async with stage_code(upload.file) as code:
+            spec = await PARSING.ask(validate_spec, fields | {"bundle": code.sha256})
+            if secret_field := find_written_secret(fields):
+                await PARSING.ask(_refuse_packed_job_file, written, secret_field, code)
+            yield Submission(spec, code)
+    finally:
+        await form.close()
+
+
+@asynccontextmanager
+async def stage_code(upload: IO[bytes]) -> AsyncIterator[StagedBundle]:
+    """Check a zip or tar.gz, and keep it as a bundle until the block ends. Raises BadBundle, Unavailable."""
+    with tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
+        yield await threads.UPLOADS.within(STORE_S, partial(stage_bundle, upload, file))
+
+
+async def store_code(here: UseCases, code: StagedBundle) -> None:
+    """Store the bundle, and let its sender use it. Raises Refused ``storage_limit``, Unavailable."""
+
+    def store() -> None:
+        with here.storage_quota.storing(code.sha256, code.path.stat().st_size):
+            here.bundles.store(code.sha256, code.path)
+
+    await threads.UPLOADS.within(STORE_S, store)
+    await threads.BUNDLES.ask(here.ownership.sent, code.sha256)
+
+
+def validate_spec(fields: dict[str, Any]) -> JobSpec:
+    """Validate a parsed job file like a JSON body. Raises ApiProblem."""
+    data = bytearray()
+    for piece in json.JSONEncoder().iterencode(fields):  # piece by piece, because YAML aliases can repeat a long text very often
+        data += piece.encode()
+        if len(data) > body.MAX_JSON:
+            raise _refusal("", TOO_LARGE)
+    return body.parsed(JobSpec, data)
+
+
+async def _read_spec(request: Request) -> JobSpec:
+    data = await body.bounded(request)
+    kind = body.media_type(request)
+    is_unlabeled = kind in GENERIC_TYPES
+    if kind.endswith("yaml") or (is_unlabeled and not data.lstrip().startswith(b"{")):
+        return await PARSING.ask(lambda: validate_spec(_parse_job_file(data)))
+    return await body.parse_json(JobSpec, data)
+
+
+def _check_parts(form: FormData) -> None:
+    for name in form:
+        if name not in PARTS:
+            raise _refusal(name[:100], f"is not a part of this form; {USAGE}")
+        if len(form.getlist(name)) > 1:
+            raise _refusal(name, f"is given twice; {USAGE}")
+    if "spec" not in form:
+        raise _refusal("spec", f"is required; {USAGE}")
+    code = form.get("code")
+    if isinstance(code, str) and code:  # /docs sends empty text if no file was chosen
+        raise _refusal("code", f"must be a file, so it needs the @; {USAGE}")
+
+
+def _refuse_packed_job_file(written: bytes, secret_field: str, code: StagedBundle) -> None:
+    name = code.find_copy(written)
+    if name is not None:
+        problem = f"contains the job file {name} with a secret value in `{secret_field}`, and all viewers of the job can download its code"
+        raise _refusal("code", f"{problem}; remove that file with `zip -d code.zip {shlex.quote(name)}`, or pack the code without it")
+
+
+async def _read_part(part: UploadFile | str) -> bytes:
+    if isinstance(part, str):
+        return part.encode(errors="surrogatepass")
+    await part.seek(0)
+    return await part.read(body.MAX_JSON + 1)
+
+
+def _parse_job_file(data: bytes | bytearray) -> dict[str, Any]:
+    if len(data) > body.MAX_JSON:
+        raise ApiProblem(413, "body_too_large", f"spec: {TOO_LARGE}")
+    try:
+        return job_file.parse(data.decode("utf-8-sig"), "spec")
+    except UnicodeDecodeError:
+        raise _refusal("spec", f"must be YAML or JSON in UTF-8; {USAGE}") from None
+    except BadInput as error:
+        raise _refusal("spec", *(line.removeprefix("spec: ") for line in error.lines)) from None
+
+
+def _refusal(field: str, *messages: str) -> ApiProblem:
+    return invalid([FieldProblem(field=_escape_surrogates(field), message=_escape_surrogates(message)) for message in messages])
+
+
+def _escape_surrogates(text: str) -> str:
+    return text.encode(errors="backslashreplace").decode()

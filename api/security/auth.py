@@ -1,0 +1,240 @@
+"""Authenticates, authorizes and audits each request before it is processed.
+
+Invariants
+- Every path needs a token or a session, even an unknown path, except OPEN paths and ASSETS. No URL may carry a token.
+- The paths of `keepstep join` need a join token, and no other path accepts one.
+- A cookie permits changes only from our own pages.
+- A change begins only after the audit log has its entry.
+- A stream ends within seconds after its user has lost a right. A change needs its rights until its body has arrived.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from typing import cast
+from urllib.parse import unquote, urlencode
+
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from api.http import connections, errors, threads
+from api.http.request_limits import MAX_REFUSALS, RESERVE, ConnectionLimiter, MemoryLimiter, RefusalCounter, too_many_refusals
+from api.joining.gate import InvalidToken, gate_of
+from api.joining.messages import PATHS as JOIN_PATHS
+from api.joining.tokens import GET_A_NEW_LINE
+from api.security import credentials, permissions, sessions
+from keepstep.common.validation.limits import REASON_HEADER
+from orchestrator.core.access.permissions import AuditEntry
+from orchestrator.errors import Forbidden, Refused, Unavailable
+from orchestrator.principal import Principal
+
+log = logging.getLogger(__name__)
+SINGLE_SIGN_ON = "/login/sso"
+OPEN = frozenset({"/healthz", "/readyz", "/openapi.json", "/docs", connections.LOGIN, SINGLE_SIGN_ON, f"{SINGLE_SIGN_ON}/callback"})
+ASSETS = ("/docs/", "/static/")  # contain only stylesheets, scripts and icons
+PAGES = re.compile(r"/$|/(jobs|curves|feed|usage|nodes|projects|admin|audit|submit|login|logout)(/|$)")
+PRINCIPAL = "keepstep.principal"  # key in the scope of an authenticated request
+ISSUER = "keepstep.issuer"  # key in the scope of a joining machine's request: the admin who has created its token
+STATUS = "keepstep.status"  # key in the scope of an audited request, once its answer begins
+LOGOUT = "/logout"
+READS = ("GET", "HEAD")
+CLOSE = {"Connection": "close"}  # a browser's next request would wait behind the body that we do not read
+RECHECK_S = 5.0
+_AUDIT = threads.Threads("audit", 4, "database")
+
+
+def principal_of(scope: Scope) -> Principal:
+    """Return who sent the request. Raises KeyError at an OPEN path, so its route cannot use anything that needs a principal."""
+    return cast(Principal, scope[PRINCIPAL])
+
+
+def wants_page(request: Request) -> bool:
+    """Return whether a person expects HTML: at the path of a page, or with a browser at any path outside the REST API."""
+    path = request.scope["path"]
+    return bool(PAGES.match(path)) or ("text/html" in request.headers.get("accept", "") and not path.startswith("/api/"))
+
+
+class Authentication:
+    """ASGI middleware that refuses requests from strangers and from users who lack the permission. The others get their principal."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+        self._connections = ConnectionLimiter()
+        self._memory = MemoryLimiter()
+        self._refusals = RefusalCounter()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan" or scope["path"] in OPEN or scope["path"].startswith(ASSETS):
+            await self._app(scope, receive, send)
+            return
+        if scope["path"] in JOIN_PATHS:
+            await self._answer_machine(scope, receive, send)
+            return
+        with ExitStack() as until_answered:
+            await self._answer(scope, receive, send, until_answered)
+
+    async def _answer_machine(self, scope: Scope, receive: Receive, send: Send) -> None:
+        found = await _identify_issuer(Request(scope))
+        if isinstance(found, Response):
+            await found(scope, receive, send)
+            return
+        scope[ISSUER] = found
+        with connections.trusted(scope, is_admin=False):
+            await self._app(scope, receive, send)
+
+    async def _answer(self, scope: Scope, receive: Receive, send: Send, until_answered: ExitStack) -> None:
+        request, needs = Request(scope), permissions.needs(scope["method"], scope["path"])
+        try:
+            found = await _identify(request)
+            if isinstance(found, Principal):
+                found = scope[PRINCIPAL] = replace(found, permission=needs.permission, facts={})
+                until_answered.enter_context(self._connections.admit(found, request.app.state.control.user_limits.connections))
+                scope[RESERVE] = until_answered.enter_context(self._memory.admit(found))
+                until_answered.enter_context(threads.working_for(found))
+                refusals = self._refusals.count(found, needs.action)
+                if needs.action and refusals <= MAX_REFUSALS:  # so the last entry says that the limit was reached
+                    send = await _audited(request, found, needs, send)
+                    until_answered.callback(self._count_refusal, scope, needs.action)
+                if refusals >= MAX_REFUSALS:
+                    raise too_many_refusals(found)
+                if not (needs.is_listed or found.may(needs.permission)):
+                    raise errors.ApiProblem(404, "no_such_route", "Not Found")
+                found.require()
+        except (Unavailable, Forbidden, errors.ApiProblem) as error:  # the application's handlers do not cover middleware
+            kind = next(kind for kind in (Unavailable, Forbidden, errors.ApiProblem) if isinstance(error, kind))
+            found = cast(Response, await request.app.exception_handlers[kind](request, error))
+            found.headers.update(CLOSE)
+        if isinstance(found, Response):
+            await found(scope, receive, send)
+        else:
+            with connections.trusted(scope, found.is_admin), _while_entitled(request, found):
+                await self._app(scope, _rechecking(request, found, receive), send)
+
+    def _count_refusal(self, scope: Scope, action: str) -> None:
+        """Count an audited request if it was refused, or if its client left before the answer."""
+        if STATUS not in scope or 400 <= scope[STATUS] < 500:
+            self._refusals.add(principal_of(scope), action)
+
+
+async def _identify(request: Request) -> Principal | Response:
+    """Return who sends the request, or the answer that refuses it. Raises Unavailable."""
+    known = credentials.of(request)
+    scheme, _, given = request.headers.get("authorization", "").partition(" ")
+    if scheme.lower() == "bearer":
+        if principal := await known.by_token(request, given.strip(" \t").encode("latin-1")):
+            return principal
+    elif principal := await _session(request):
+        if request.method in READS or sessions.same_origin(request.headers):
+            return principal
+        detail = "a session permits changes only from KeepStep's own pages; send the token instead"
+        return errors.answer(403, "cross_origin", detail, headers=CLOSE)
+    elif wants_page(request) and (request.method in READS or "origin" in request.headers):  # browsers send Origin with every form
+        if known.sessions.cookie in request.cookies:  # a forged cookie is a guess too
+            await known.refuse(request, "")
+        return _to_login(request)
+    await known.refuse(request, "the token is unknown, revoked or expired" if scheme else "")
+    what = "that token is unknown, revoked or expired" if scheme else "the request has no token"
+    remedy = "run `keepstep login`, or send `Authorization: Bearer <token>`"
+    detail = f"{what}: {remedy}. Get one from an admin, or from the file `token` of the server's state folder"
+    return errors.answer(401, "not_authenticated", detail, headers={"WWW-Authenticate": "Bearer"})
+
+
+async def _identify_issuer(request: Request) -> Principal | Response:
+    """Return the admin behind the request's join token, or the answer that refuses it."""
+    try:
+        gate = gate_of(request)
+        gate.require_open(request.scope["scheme"])
+        return await gate.find_issuer(request.headers.get("authorization", "").removeprefix("Bearer "))
+    except InvalidToken as error:
+        await credentials.of(request).refuse(request, str(error))
+        return errors.answer(401, "not_authenticated", f"{error}; {GET_A_NEW_LINE}", headers={"WWW-Authenticate": "Bearer"})
+    except (Refused, Unavailable) as error:
+        return cast(Response, await errors.HANDLERS[Refused](request, error))
+
+
+async def _session(request: Request) -> Principal | None:
+    """Return the user of the request's session. Raises Unavailable, but the first admin can still sign out from that error's page."""
+    known = credentials.of(request)
+    session = known.sessions.read(request)
+    request.scope[sessions.CSRF] = session or ""
+    return await known.by_ticket(request, session) if session and request.scope["path"] == LOGOUT else await known.by_session(request)
+
+
+def _facts(request: Request, entry: AuditEntry, principal: Principal) -> dict[str, str]:
+    facts, code = principal.facts or {}, request.scope.get(errors.CODE)
+    return facts if code is None else facts | {"detail": f"{facts.get('detail', entry.detail)}: {code}"}
+
+
+async def _audited(request: Request, principal: Principal, needs: permissions.Needs, send: Send) -> Send:
+    """Add the request's entry to the audit log. Return a ``send`` that adds the outcome before it answers. Raises Unavailable."""
+    known, reason = credentials.of(request), unquote(request.headers.get(REASON_HEADER, ""))[:500]
+    entry = AuditEntry(
+        known.clock.now(), principal.user, needs.action, needs.target[:300], reason=reason,
+        detail=f"{request.method} {request.scope['path'][:300]}",
+        address=credentials.address_of(request), token=principal.token.id if principal.token else "",
+    )  # fmt: skip
+    try:
+        entry_id = await _AUDIT.run(known.audit.add, entry)
+    except Unavailable:
+        if request.scope["path"] == LOGOUT:
+            return send
+        raise
+
+    async def with_outcome(message: Message) -> None:
+        if message["type"] == "http.response.start":
+            request.scope[STATUS] = message["status"]
+            try:
+                await _AUDIT.run(known.audit.finish, entry_id, message["status"], _facts(request, entry, principal))
+            except Unavailable as error:
+                log.warning("entry %d of the audit log lacks its outcome, %s: %s", entry_id, message["status"], error)
+        await send(message)
+
+    return with_outcome
+
+
+def _rechecking(request: Request, principal: Principal, receive: Receive) -> Receive:
+    """Return a ``receive`` that identifies the user again at the end of the body. A client can delay that end for days."""
+
+    async def receive_and_check() -> Message:
+        message = await receive()
+        is_last = message["type"] == "http.request" and not message.get("more_body")
+        if is_last and await _identify(request) != principal:
+            raise Forbidden("your rights changed or ended during this request; send it again, or ask an admin")
+        return message
+
+    return receive if request.method in READS else receive_and_check
+
+
+@contextmanager
+def _while_entitled(request: Request, principal: Principal) -> Iterator[None]:
+    """Cancel a long answer, such as a followed log, if its token ends or its user's rights change."""
+    answering = asyncio.current_task()
+    if principal.token is None or request.method not in READS or answering is None:
+        yield
+        return
+
+    async def watch(token_id: str) -> None:
+        while True:
+            await asyncio.sleep(RECHECK_S)
+            with suppress(Unavailable):
+                if await credentials.LOOKUPS.ask(credentials.of(request).users.by_token_id, token_id) != principal:
+                    answering.cancel()
+
+    watching = asyncio.create_task(watch(principal.token.id))
+    try:
+        yield
+    finally:
+        watching.cancel()
+
+
+def _to_login(request: Request) -> Response:
+    if request.method not in READS:
+        return RedirectResponse(connections.LOGIN, 303, CLOSE)
+    wanted = (request.scope["raw_path"] + b"?" + request.scope["query_string"]).removesuffix(b"?")
+    return RedirectResponse(f"{connections.LOGIN}?{urlencode({'next': wanted})}", 303)

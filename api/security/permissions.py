@@ -1,0 +1,90 @@
+"""The permission that each request needs, and the name under which the audit log records it.
+
+Invariant: a request that this table lacks needs an admin. ``JobQueries.job`` then checks the same permission for each job's project.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from starlette.routing import compile_path
+
+from orchestrator.core.access.permissions import Permission
+
+VIEW, STOP, RUN, MONITOR, OPERATE, ADMINISTER = Permission
+API = "/api/v1"
+# Method and path -> permission and action. The first match counts. No action: the request changes nothing, or only continues a change.
+# A path without the API's prefix stands for both the API and the pages. The page that asks for confirmation needs the same as its POST.
+TABLE: dict[str, tuple[Permission, str]] = {
+    "POST /jobs": (RUN, "JobSubmit"),
+    "POST /jobs/plan": (RUN, ""),
+    "POST /jobs/{ref}": (RUN, "JobSet"),
+    "POST /jobs/{ref}/limit": (RUN, "JobSet"),
+    "POST /submit": (RUN, "JobSubmit"),
+    "POST /jobs/{ref}/retry": (RUN, "JobRetry"),
+    "POST /jobs/{ref}/cancel": (STOP, "JobCancel"),
+    "POST /jobs/{ref}/suspend": (STOP, "JobSuspend"),
+    "POST /jobs/{ref}/resume": (STOP, "JobResume"),
+    "DELETE /jobs/{ref}": (RUN, "JobDelete"),
+    "POST /jobs/{ref}/delete": (RUN, "JobDelete"),
+    "POST /jobs/{ref}/drills": (RUN, "JobDrill"),
+    "POST /jobs/{ref}/drill": (RUN, "JobDrill"),
+    "POST /jobs/{ref}/profiles": (RUN, "JobProfile"),
+    "POST /jobs/{ref}/checkpoints/{step}/verify": (RUN, "CheckpointVerify"),
+    "POST /jobs/{ref}/checkpoints/{step}/pin": (RUN, "CheckpointPin"),
+    "POST /jobs/{ref}/checkpoints/{step}/unpin": (RUN, "CheckpointUnpin"),
+    "POST /jobs/{ref}/execs": (RUN, "JobExec"),
+    "POST /jobs/{ref}/execs/{id}/input": (RUN, ""),
+    "GET /jobs/{ref}/execs/{id}/output": (RUN, ""),
+    "DELETE /jobs/{ref}/execs/{id}": (RUN, ""),
+    "PUT /bundles/{target}": (RUN, "BundleUpload"),
+    "HEAD /bundles/{target}": (RUN, ""),
+    "PUT /uploads/{target}": (RUN, "Upload"),
+    "PUT /uploads/{target}/parts/{checksum}": (RUN, ""),
+    "DELETE /uploads/{target}": (RUN, "UploadDelete"),
+    **{f"POST /nodes/{{target}}/{verb}": (OPERATE, f"Node{verb.title()}") for verb in ("cordon", "drain", "uncordon", "check", "clear")},
+    "GET /nodes/{target}/act": (OPERATE, ""),
+    "POST /cluster/reset-breaker": (OPERATE, "BreakerReset"),
+    "POST /nodes/-/breaker/reset": (OPERATE, "BreakerReset"),
+    "GET /targets": (OPERATE, ""),
+    "POST /targets": (OPERATE, "TargetAdd"),
+    "POST /targets/{target}": (OPERATE, "TargetSet"),
+    "POST /targets/{target}/test": (OPERATE, "TargetTest"),
+    "DELETE /targets/{target}": (OPERATE, "TargetRemove"),
+    "POST /join-tokens": (ADMINISTER, "JoinTokenAdd"),
+    "POST /users": (ADMINISTER, "UserAdd"),
+    "POST /users/{target}": (ADMINISTER, "UserSet"),
+    "DELETE /users/{target}": (ADMINISTER, "UserRemove"),
+    "POST /projects/{target}": (ADMINISTER, "ProjectSet"),
+    "DELETE /projects/{target}": (ADMINISTER, "ProjectRemove"),
+    "POST /tokens": (VIEW, "TokenAdd"),
+    "DELETE /tokens/{target}": (VIEW, "TokenRevoke"),
+    "POST /login-links": (VIEW, "LoginLink"),
+    "POST /logout": (VIEW, "Logout"),
+    "GET /metrics": (MONITOR, ""),
+    **{f"GET /{path}": (ADMINISTER, "") for path in ("users", "audit", "audit/export", "admin")},
+    **{f"GET /{path}": (VIEW, "") for path in ("", "version", "me", "tokens", "usage", "cluster", "uploads", "preemptions")},
+    **{f"GET /{path}": (VIEW, "") for path in ("feed", "curves")},
+    **{f"GET /{name}{below}": (VIEW, "") for name in ("jobs", "nodes", "projects") for below in ("", "/{rest:path}")},
+}
+CONFIRMATIONS = re.compile(r"/submit|/(jobs|nodes)/[^/]+/")
+_COMPILED = [(key.partition(" ")[0], compile_path(key.partition(" ")[2])[0], rule) for key, rule in TABLE.items()]
+
+
+class Needs(NamedTuple):
+    permission: Permission
+    action: str = ""
+    target: str = ""
+    is_listed: bool = True
+
+
+def needs(method: str, path: str) -> Needs:
+    """Return what a request needs. Paths are matched with the router's own patterns, so that both agree."""
+    is_page = not path.startswith(f"{API}/")
+    below = path if is_page else path.removeprefix(API)
+    for listed, pattern, (permission, action) in _COMPILED:
+        confirms = is_page and (method, listed) == ("GET", "POST") and CONFIRMATIONS.match(below)
+        if (listed == method or confirms or (listed, method) == ("GET", "HEAD")) and (match := pattern.match(below)):
+            return Needs(permission, "" if confirms else action, (named := match.groupdict()).get("target") or named.get("ref", ""))
+    return Needs(ADMINISTER, is_listed=False)

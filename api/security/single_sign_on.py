@@ -1,0 +1,108 @@
+"""Asks an OpenID Connect provider who a browser's user is: the authorization code flow with PKCE, through authlib.
+
+The provider only proves an email address. What its owner may do is in KeepStep's own list of users.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+from typing import Any
+
+import httpx
+from starlette.middleware.sessions import SessionMiddleware
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from api.http import connections
+from api.security.auth import SINGLE_SIGN_ON
+from keepstep.client.transport import CERTIFICATES
+from orchestrator.errors import Unavailable
+from orchestrator.settings import Settings
+
+FLOW_S = 600  # to sign in at the provider
+ANSWER_S = 10.0
+
+
+class NotSignedIn(Exception):
+    """The provider did not prove an address. The text says why."""
+
+
+def _load_authorities() -> ssl.SSLContext:
+    """Return those that the environment names, else the usual ones and the system's.
+
+    authlib would load them for each request. That stops the whole server for 50 ms, and anyone can send such requests."""
+    context = httpx.create_ssl_context()
+    if not any(map(os.environ.get, CERTIFICATES)):
+        context.load_default_certs()
+    return context
+
+
+class Provider:
+    def __init__(self, settings: Settings) -> None:
+        from authlib.integrations.starlette_client import OAuth  # type: ignore[import-untyped]  # here, because it is slow
+
+        assert settings.oidc_issuer
+        assert settings.oidc_client_secret
+        self._public_url, self._trusts_email = settings.public_url, settings.oidc_trust_email
+        self._slots = asyncio.Semaphore(connections.most() // 2)
+        self._client = OAuth().register(
+            "provider",
+            client_id=settings.oidc_client_id,
+            client_secret=settings.oidc_client_secret.get_secret_value(),
+            server_metadata_url=f"{settings.oidc_issuer.rstrip('/')}/.well-known/openid-configuration",
+            client_kwargs={"scope": "openid email", "code_challenge_method": "S256", "timeout": ANSWER_S, "verify": _load_authorities()},
+        )
+
+    def slot(self) -> asyncio.Semaphore:
+        """Return the context for ``begin`` and ``email``. Each may hold a socket long after its client has left. Raises Unavailable."""
+        if self._slots.locked():
+            raise Unavailable("too many sign-ins are waiting for the identity provider; try again, or sign in with a token")
+        return self._slots
+
+    async def begin(self, request: Request) -> Response:
+        """Send the browser to the provider. Raises Unavailable."""
+        base_url = request.base_url
+        if request.headers.get("x-forwarded-proto") == "https":  # a client that fakes this only breaks its own login
+            base_url = base_url.replace(scheme="https")
+        callback = f"{(self._public_url or str(base_url)).rstrip('/')}{SINGLE_SIGN_ON}/callback"
+        try:
+            response: Response = await self._client.authorize_redirect(request, callback)
+        except Exception as error:  # of the network, or of an answer that is not a provider's
+            raise Unavailable(f"the identity provider does not answer as expected ({type(error).__name__}); check oidc_issuer") from error
+        return response
+
+    async def email(self, request: Request) -> str:
+        """Return the verified address of the user whom the provider has sent back. Raises NotSignedIn."""
+        # authlib reports an error before it checks the state, so any link could put its text on our page.
+        if not await self._client.framework.get_state_data(request.session, request.query_params.get("state")):
+            raise NotSignedIn("this sign-in has expired, or began in another browser; try again")
+        try:
+            token = await self._client.authorize_access_token(request)  # checks state, signature, issuer, audience, expiry and nonce
+            claims: dict[str, Any] = dict(token["userinfo"])
+            if "email" not in claims and (more := await self._client.userinfo(token=token))["sub"] == claims["sub"]:
+                claims = dict(more)
+        except Exception as error:  # authlib and its two libraries each have their own
+            raise NotSignedIn(f"the provider's answer was not accepted: {str(error)[:200] or type(error).__name__}") from error
+        if not isinstance(email := claims.get("email"), str) or not email.isascii() or "@" not in email:
+            raise NotSignedIn("the provider named no email address")
+        if claims.get("email_verified", self._trusts_email) not in (True, "true"):
+            raise NotSignedIn(f"the provider has not verified the address {email[:200]}")
+        return email.lower()
+
+
+class FlowCookie:
+    """ASGI middleware that gives authlib a signed cookie for its state, only during a sign-in."""
+
+    def __init__(self, app: ASGIApp, secret: str, name: str) -> None:
+        self._app, self._with_cookie = app, SessionMiddleware(app, secret, name, FLOW_S, SINGLE_SIGN_ON)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await (self._with_cookie if scope.get("path", "").startswith(SINGLE_SIGN_ON) else self._app)(scope, receive, send)
+
+
+def of(request: Request) -> Provider | None:
+    provider: Provider | None = request.app.state.provider
+    return provider

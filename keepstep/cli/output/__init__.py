@@ -1,0 +1,1 @@
+"""Prints tables, text and JSON to a terminal. Start at ``show``."""

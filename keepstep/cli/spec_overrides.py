@@ -1,0 +1,99 @@
+"""Parses the settings of `--set FIELD=VALUE`.
+
+Values are YAML, read as the type of the field: `env.LR=1e-4` is text, `timeouts.grace_s=1e1` is a number.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable
+from typing import Any
+
+import yaml
+
+from keepstep.client.errors import BadInput
+from keepstep.client.submission.yaml_text import Loader, explain
+from keepstep.common.validation.duplicate_keys import TWICE
+from keepstep.common.validation.env_expansion import escape_dollars
+
+FORM = "must have the form FIELD=VALUE, such as env.LR=1e-4 or checkpoint.every_steps=50"
+NUMBER = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+")  # PyYAML reads such a number as text if it lacks a point or a sign
+# The fields of a job spec that hold text. A test compares them with the server's spec.
+TEXT_FIELDS: dict[str, type] = {
+    **dict.fromkeys(("name", "working_dir", "bundle", "start_from.job", "start_from.path", "checkpoint.storage", "runtime.python"), str),
+    **dict.fromkeys(("command", "success.files", "trial.pauses", "resources.gpu_type", "runtime.packages", "runtime.setup"), list),
+    **dict.fromkeys(("left_out", "env", "secrets", "labels", "inputs", "outputs", "resources.node_labels"), dict),
+    "after": list,
+    "sweep.parameters": dict,
+    "study.metric": str,
+    "study.nodes": list,
+    "study.hours": list,
+    "study.others": list,
+}
+QUOTED = re.compile(r"""(["']).*\1""", re.DOTALL)
+
+
+class _TextLoader(Loader):
+    """Loads every scalar except null as text."""
+
+
+_TextLoader.yaml_implicit_resolvers = {"n": [("tag:yaml.org,2002:null", re.compile("null$"))]}
+
+
+def read(settings: Iterable[str]) -> dict[str, Any]:
+    """Return the new values by dotted name. Raises BadInput with one line for each bad setting."""
+    changes: dict[str, Any] = {}
+    problems: list[str] = []
+    for setting in settings:
+        name, equals, text = setting.partition("=")
+        try:
+            value = _value(name, text) if equals else _from_environment(name)
+        except ValueError as error:
+            problems.append(f"{name or '--set'}: {error}")
+            continue
+        if name in changes:
+            problems.append(f"{name}: {TWICE}")
+        changes[name] = value
+    if problems:
+        raise BadInput(*problems)
+    return changes
+
+
+def _from_environment(name: str) -> str:
+    """Read the value of `--set secrets.TOKEN` from the environment, which keeps it out of the shell history."""
+    section, dot, variable = name.partition(".")
+    if section not in ("env", "secrets") or not dot:
+        raise ValueError(FORM)
+    if variable not in os.environ:
+        raise ValueError(f"has no value, and the environment variable {variable} is not set; export {variable}, or write {name}=VALUE")
+    return escape_dollars(os.environ[variable]) if section == "env" else os.environ[variable]
+
+
+def _find_text_type(name: str) -> type | None:
+    """Return str, list or dict if the field holds text, or else None."""
+    if name.startswith(("env.", "secrets.", "labels.", "resources.node_labels.")) or name in ("sweep.metric.name", "restart.resume.when"):
+        return str
+    if name.startswith("sweep.parameters.") or name == "restart.resume.args":
+        return list
+    return TEXT_FIELDS.get(name)
+
+
+def _value(name: str, text: str) -> Any:
+    if not name:
+        raise ValueError(FORM)
+    kind = _find_text_type(name)
+    if name == "command" and not text.lstrip().startswith("["):
+        return text
+    if kind is str and text != "null" and not QUOTED.fullmatch(text):
+        return text
+    try:
+        value = yaml.load(text, Loader if kind is None else _TextLoader)
+    except yaml.YAMLError as error:
+        if kind is str:
+            return text
+        raise ValueError(f"is not valid YAML; quote text that has special characters ({explain(error)})") from None
+    if isinstance(value, str) and kind is None and NUMBER.fullmatch(value):
+        number = float(value)
+        return int(number) if number.is_integer() else number
+    return value

@@ -1,0 +1,92 @@
+"""Exports one part of a checkpoint. The work happens on this machine, so the server needs no memory and no framework for it."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal, Protocol, TypedDict
+
+from keepstep.checkpoint import load
+from keepstep.client.errors import BadInput, ServerDown
+from keepstep.snapshot.checkpoints.export import scratch_beside, target_of
+from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning
+from keepstep.state.tree import StateError
+
+if TYPE_CHECKING:
+    from keepstep.schemas import Checkpoint, Job
+
+
+class CheckpointClient(Protocol):
+    """The methods of ``Client`` that an export needs."""
+
+    def get(self, job: str) -> Job: ...
+
+    def checkpoints(self, job: str) -> Sequence[Checkpoint]: ...
+
+    def download_checkpoint(self, job: str, step: int | Literal["latest"], target: Path) -> Path: ...
+
+
+@dataclass(frozen=True)
+class Choice:
+    """What to export, and how. See ``keepstep.load`` and ``Checkpoint.export``."""
+
+    part: str
+    format: str
+    stage: int | None
+    rank: int | None
+
+
+class Export(TypedDict):
+    """The result of an export. ``stage`` is one of ``stages``."""
+
+    path: str
+    bytes: int
+    step: int
+    stage: int
+    stages: int
+    warnings: list[str]
+
+
+def export_job(client: CheckpointClient, job: str, step: int | Literal["latest"] | None, output: Path, choice: Choice) -> Export:
+    """Download a job's checkpoint next to ``output``, export from it, and delete it. Raises BadInput and the errors of the client."""
+    with _as_bad_input():
+        target = target_of(output, choice.part, choice.format)
+    job, notes = client.get(job)["id"], []  # a name may soon mean another job
+    if step is None or step == "latest":
+        listed = client.checkpoints(job)
+        is_usable = {found["step"]: not (found["problem"] or found["ruined"]) for found in reversed(listed)}  # a step's newest counts
+        step = next((found["step"] for found in listed if is_usable[found["step"]]), None)
+        if step is None:
+            raise BadInput(f"job {job} has no checkpoint that is intact and free of NaN; run `keepstep checkpoints {job}` to list them")
+        if step != listed[0]["step"]:
+            notes.append(f"step {listed[0]['step']} is damaged or ruined by NaN, so you get step {step}")
+    with scratch_beside(target) as scratch:
+        try:
+            tar = client.download_checkpoint(job, step, scratch)
+        except ServerDown as error:  # the server breaks off at a damaged file
+            text = f"{error.what}; if this happens again, check for damage with `keepstep checkpoints verify {job} {step}`"
+            raise ServerDown(text, error.nothing_listens) from error
+        done = export_file(tar, output, choice)
+    return done | {"warnings": notes + done["warnings"]}
+
+
+def export_file(checkpoint: Path, output: Path, choice: Choice) -> Export:
+    """Export from a tar or a folder. Raises BadInput, OSError."""
+    with _as_bad_input(), warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", CheckpointWarning)
+        loaded = load(checkpoint, stage=choice.stage, rank=choice.rank)
+        path = loaded.export(output, choice.part, choice.format)
+    size = sum(file.stat().st_size for file in (path.iterdir() if path.is_dir() else [path]))
+    notes = [str(warning.message) for warning in caught if warning.category is CheckpointWarning]
+    return Export(path=str(path), bytes=size, step=loaded.step, stage=loaded.stage, stages=loaded.stages, warnings=notes)
+
+
+@contextmanager
+def _as_bad_input() -> Iterator[None]:
+    try:
+        yield
+    except StateError as error:
+        raise BadInput(str(error)) from error

@@ -1,0 +1,165 @@
+"""Finds the server that a client talks to, by the environment or by what a server on this machine wrote into its state folder.
+
+Invariant: the token in a state folder goes only to the server of that folder, and the token of a login only to its server.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import uuid
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+import platformdirs
+
+from keepstep.client.errors import ServerDown, SettingsError
+from keepstep.protocol.node_files import write_whole
+from keepstep.system.process_stat import read_process_stat
+
+TOKEN_FILE = "token"
+LOGIN_FILE = "login.json"
+MEMBERSHIP_FILE = "membership.json"
+THIS_MACHINE = "localhost"
+LOOPBACK = {THIS_MACHINE, "127.0.0.1", "::1"}
+PORTS = {"http": 80, "https": 443}
+
+
+@dataclass(frozen=True)
+class ServerRecord:
+    """A running server: base URL, process id, and when that process started, in seconds since the machine did: a clock that is set must not
+    make it another one. ``token``: what it asks for, which need not be the one in the state folder."""
+
+    address: str
+    pid: int
+    started_at: float
+    token: str = ""
+    certificate: str = ""  # path, if it serves TLS
+
+    @property
+    def lives(self) -> bool:
+        """Whether the process that wrote the record still runs."""
+        try:
+            return started_at(self.pid) == self.started_at
+        except OSError:
+            return False
+
+
+def started_at(pid: int) -> float:
+    """Seconds from the start of the machine to that of a process. Raises OSError if the process is gone."""
+    return read_process_stat(pid).started_at
+
+
+def state_folder(chosen: Path | str | None = None) -> Path:
+    """Return the state folder: ``chosen``, else KEEPSTEP_STATE_DIR, else the user's; absolute, not created."""
+    folder = chosen or os.environ.get("KEEPSTEP_STATE_DIR") or platformdirs.user_state_path("keepstep")
+    return Path(folder).expanduser().absolute()
+
+
+def stored_token(folder: Path) -> str | None:
+    """Return the token in a state folder. None if there is none yet."""
+    try:
+        return (folder / TOKEN_FILE).read_text().strip() or None
+    except FileNotFoundError:
+        return None
+
+
+def record(folder: Path, name: str = "server") -> ServerRecord | None:
+    """Return the record of the server that runs, or of the last one that did not end cleanly. None if there is none."""
+    try:
+        values = json.loads((folder / f"{name}.json").read_text())
+        return ServerRecord(
+            str(values["address"]),
+            int(values["pid"]),
+            float(values["started_at"]),
+            *(str(values.get(name, "")) for name in ("token", "certificate")),
+        )
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        return None
+
+
+class Found(NamedTuple):
+    """``certificate``: path of the only one to trust; empty: trust the usual authorities."""
+
+    address: str
+    token: str
+    certificate: str = ""
+
+
+def store_login(folder: Path, address: str, token: str, certificate: str = "") -> None:
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    login = {"address": address, "token": token}
+    if certificate:
+        login["certificate"] = certificate
+    draft = folder / f"{LOGIN_FILE}.{uuid.uuid4().hex}"
+    write_whole(folder / LOGIN_FILE, json.dumps(login).encode(), draft=draft, mode=0o600)
+
+
+def _stored_login(folder: Path) -> Found | None:
+    try:
+        values = json.loads((folder / LOGIN_FILE).read_text())
+        return Found(str(values["address"]), str(values["token"]), str(values.get("certificate", "")))
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (ValueError, KeyError, TypeError) as error:
+        raise SettingsError(f"{folder / LOGIN_FILE} cannot be read; run `keepstep login` again, or `keepstep logout`") from error
+
+
+def find(state_dir: Path | str | None = None, address: str | None = None, token: str | None = None) -> Found:
+    """Return the given server and token, else KEEPSTEP_SERVER and KEEPSTEP_TOKEN, else the state folder's login, else its own server.
+
+    Raises ServerDown, SettingsError.
+    """
+    folder = state_folder(state_dir)
+    address, token = (address or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/"), token or os.environ.get("KEEPSTEP_TOKEN")
+    wanted = _place(address) if address else None
+    if address and token:
+        return Found(address, token, find_certificate(folder, address))
+    if (login := _stored_login(folder)) is not None and wanted in (None, _place(login.address)):
+        return Found(login.address, token or login.token, find_certificate(folder, login.address))
+    known = record(folder)
+    if wanted and not _is_own(wanted, known):
+        raise SettingsError(
+            f"KEEPSTEP_TOKEN: is not set; set it to the token of the server at {address}. The token in {folder} is for another server, "
+            "so it is not sent there"
+        )
+    if known is None and (folder / MEMBERSHIP_FILE).exists():
+        remedy = "run this command on the first machine, or sign in here with `keepstep login URL`"
+        raise ServerDown("this machine is a node, and has no login for its server", remedy=remedy)
+    if known is None or not known.lives:
+        raise ServerDown(f"no server runs on the state folder {folder}")
+    token = token or known.token or stored_token(folder)
+    if not token:
+        raise SettingsError(f"no token: {folder} holds none and KEEPSTEP_TOKEN is not set")
+    return Found(
+        known.address, token, known.certificate
+    )  # not KEEPSTEP_SERVER: at another name of this machine, another program may listen
+
+
+def find_certificate(folder: Path, address: str) -> str:
+    """Return the path of the certificate that the state folder's own server or its login has for ``address``; empty: none."""
+    for read in (record, _stored_login):
+        with suppress(OSError, SettingsError):  # a client that has an address and a token needs no state folder
+            known = read(folder)
+            if known and known.certificate and _place(known.address) == _place(address):
+                return known.certificate
+    return ""
+
+
+def _is_own(place: tuple[str, str, int], known: ServerRecord | None) -> bool:
+    """Whether the server of a state folder listens there. Without a record it may be restarting, at any address of this machine."""
+    return place == _place(known.address) if known else place[1] == THIS_MACHINE
+
+
+def _place(address: str) -> tuple[str, str, int]:
+    """Return (scheme, host, port), with one host for all names of this machine. Raises SettingsError."""
+    try:
+        url = urlsplit(address)
+        if url.scheme in PORTS and url.hostname:
+            return url.scheme, THIS_MACHINE if url.hostname in LOOPBACK else url.hostname, url.port or PORTS[url.scheme]
+    except ValueError:  # the port is not a number
+        pass
+    raise SettingsError(f"KEEPSTEP_SERVER: {address!r} must be a URL such as http://127.0.0.1:8765")

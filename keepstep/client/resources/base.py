@@ -1,0 +1,59 @@
+"""The connection that all methods of the client share."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from urllib.parse import quote
+
+from typing_extensions import Self
+
+from keepstep.client.discovery import Found, find
+from keepstep.client.errors import BadInput
+from keepstep.client.transport import Transport
+
+PAGE = 200  # items of a list that are asked for at once
+
+
+class BaseClient:
+    """Finds the server, and connects at the first call. ``reason`` goes into the audit log with each change that you make."""
+
+    def __init__(
+        self, address: str | None = None, token: str | None = None, *, state_dir: Path | str | None = None, reason: str = ""
+    ) -> None:
+        self._named = state_dir, address, token
+        self._reason = reason
+        self._found: Found | None = None
+        self._transport: Transport | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connection. Another call opens a new one."""
+        if self._transport is not None:
+            self._transport.close()
+            self._transport = None
+
+    @property
+    def address(self) -> str:
+        """URL of the server."""
+        return self._server.address
+
+    @property
+    def _server(self) -> Transport:
+        """Looked up for each call: a server that was started again may listen at another port."""
+        found = find(*self._named)
+        if self._transport is None or found != self._found:
+            self.close()
+            self._found, self._transport = found, Transport(*found, reason=self._reason)
+        return self._transport
+
+
+def path_of(kind: str, name: str) -> str:
+    """Return the path of a named object. Raises BadInput for a name that would lead to another route."""
+    if name in ("", ".", "..") or "/" in name:
+        raise BadInput(f"name: {name!r} is not a valid name; use lowercase letters, digits and . _ -")
+    return f"/{kind}/{quote(name, safe='')}"

@@ -1,0 +1,34 @@
+"""The client's methods for the targets of notices."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, cast
+
+from keepstep.client.resources.base import PAGE, BaseClient, path_of
+
+if TYPE_CHECKING:
+    from keepstep.schemas import NewTarget, Target, TargetTest
+
+
+class TargetClient(BaseClient):
+    """Only operators and admins may see and change targets."""
+
+    def targets(self) -> Sequence[Target]:
+        """Return all targets, with when each last failed and why."""
+        return [*self._server.every("/targets", limit=PAGE)]
+
+    def add_target(self, name: str, project: str, url: str, events: Sequence[str] = ()) -> NewTarget:
+        """Send the notices of a project, or of all ("*"), to ``url``. No ``events``: all. The answer has a webhook's signing secret."""
+        return cast("NewTarget", self._server.post("/targets", {"name": name, "project": project, "url": url, "events": [*events]}))
+
+    def change_target(self, name: str, events: Sequence[str]) -> Target:
+        """Replace the events that a target gets. No ``events``: all."""
+        return cast("Target", self._server.post(path_of("targets", name), {"events": [*events]}, idempotent=True))
+
+    def test_target(self, name: str) -> TargetTest:
+        """Send a test notice, and return whether the receiver accepted it."""
+        return cast("TargetTest", self._server.post(f"{path_of('targets', name)}/test"))
+
+    def remove_target(self, name: str) -> None:
+        self._server.delete(path_of("targets", name))

@@ -1,0 +1,116 @@
+"""Packs a working directory into a bundle, on the client.
+
+Invariants: the same files give the same zip, byte for byte; nothing is sent before all was packed and found within the limits.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+import tempfile
+import zipfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO
+
+from keepstep.client.errors import BadInput
+from keepstep.client.submission.file_selection import Found, Survey, survey
+from keepstep.common.formatting.units import format_mib
+from keepstep.common.validation.limits import MAX_ENTRIES, MAX_PACKED, MAX_UNPACKED
+
+MIB = 1024 * 1024
+CHUNK = MIB
+EPOCH = (1980, 1, 1, 0, 0, 0)  # the oldest time that a zip can hold
+
+
+@dataclass
+class Packed:
+    """A finished bundle in a temporary file that vanishes when it is closed."""
+
+    sha256: str
+    file: IO[bytes]
+
+
+def pack(folder: Path) -> Packed:
+    """The bundle of a folder. Raises BadInput."""
+    return packed(within_limits(survey(folder)))
+
+
+def packed(found: Survey) -> Packed:
+    """The bundle of what was found. Raises BadInput."""
+    target = tempfile.TemporaryFile(prefix="keepstep-pack-")  # noqa: SIM115 - handed to the caller
+    try:
+        with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED, compresslevel=6) as archive:
+            for file in found.files:
+                _add(archive, file)
+            for name in found.folders:
+                _add_folder(archive, name)
+        size = target.tell()
+        if size > MAX_PACKED:
+            raise BadInput(f"working_dir: packs to {format_mib(size)}; the limit is {format_mib(MAX_PACKED)}. {_largest(found.files)}")
+        target.seek(0)
+        digest = hashlib.sha256()
+        while block := target.read(1 << 20):
+            digest.update(block)
+        target.seek(0)
+    except BaseException:
+        target.close()
+        raise
+    return Packed(digest.hexdigest(), target)
+
+
+def within_limits(found: Survey) -> Survey:
+    """The same. Raises BadInput where it cannot be a bundle."""
+    files = found.files
+    if len(files) + len(found.folders) > MAX_ENTRIES:
+        raise BadInput(f"working_dir: has {len(files)} files; the limit is {MAX_ENTRIES}. {_largest(files)}")
+    if found.size > MAX_UNPACKED:
+        raise BadInput(
+            f"working_dir: has {format_mib(found.size)} in {len(files)} files; the limit is {format_mib(MAX_UNPACKED)}. {_largest(files)}"
+        )
+    clash = next((f.name for f in files if f.name == "keepstep.py" or f.name.startswith("keepstep/")), None)
+    if clash is not None:
+        raise BadInput(f"working_dir: {clash}: a top-level `keepstep` module would hide the package that scripts import; rename it")
+    return found
+
+
+def _largest(files: tuple[Found, ...]) -> str:
+    """The five largest paths, whole folders at the top level taken as one."""
+    sizes: dict[str, int] = {}
+    for found in files:
+        top, slash, _ = found.name.partition("/")
+        sizes[top + slash] = sizes.get(top + slash, 0) + found.size
+        if slash:
+            sizes[found.name] = found.size
+    largest = sorted(sizes.items(), key=lambda item: -item[1])[:5]
+    listed = ", ".join(f"{name} {format_mib(size)}" for name, size in largest)
+    return f"Largest: {listed}. Leave what the job does not need out with .keepstepignore; send data with `keepstep upload`"
+
+
+def _add(archive: zipfile.ZipFile, found: Found) -> None:
+    """Add one file; exactly the size that was counted, so that a file that changes meanwhile is noticed."""
+    info = zipfile.ZipInfo(found.name, EPOCH)
+    info.compress_type = zipfile.ZIP_DEFLATED
+    info.file_size = found.size  # from 2 GiB on an entry has another form
+    try:
+        with found.path.open("rb") as source:
+            mode = os.fstat(source.fileno()).st_mode
+            info.external_attr = (stat.S_IFREG | (0o755 if mode & 0o100 else 0o644)) << 16
+            written = 0
+            with archive.open(info, "w") as target:
+                while chunk := source.read(CHUNK):
+                    written += len(chunk)
+                    if written > found.size:
+                        break
+                    target.write(chunk)
+    except OSError as error:
+        raise BadInput(f"working_dir: {found.name} cannot be read ({error.strerror})") from error
+    if written != found.size:
+        raise BadInput(f"working_dir: {found.name} changed while it was packed; submit again when nothing writes to it")
+
+
+def _add_folder(archive: zipfile.ZipFile, name: str) -> None:
+    info = zipfile.ZipInfo(name, EPOCH)
+    info.external_attr = (stat.S_IFDIR | 0o755) << 16 | 0x10  # the second is what DOS calls a folder
+    archive.writestr(info, b"")

@@ -1,0 +1,54 @@
+"""Guesses which framework to preload for a script. A job's protection does not depend on the guess."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from keepstep.command.command_line import find_python_program, words
+from keepstep.command.import_scan import IMPORTS, ImportScan
+from keepstep.command.translation import find_tool
+from keepstep.frameworks import registry
+from keepstep.frameworks.registry import BASES
+
+OWN_MODULES = {row.module: name for name, row in BASES.items() if row.module}
+LIBRARIES = {library: name for name, row in BASES.items() for library in row.implied_by}
+
+
+def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]:
+    """Return the framework and the strategy for a spec that names no framework. ``folder`` has the job's code, if there is any."""
+    if spec.get("framework") is not None:
+        return {}
+    try:
+        if spec.get("strategy"):
+            return {"framework": registry.framework_of(spec["strategy"])}
+        command = words(spec["command"]) if isinstance(spec["command"], str) else [*map(str, spec["command"])]
+        if find_tool(command):
+            return {"framework": "pytorch"}
+        framework = framework_of(command, folder) if folder else "plain"
+    except (ValueError, LookupError, TypeError, OSError):  # the server explains a bad spec
+        return {}
+    return {"framework": framework} | ({"strategy": "auto"} if framework == "pytorch" else {})  # one rank runs as it does alone
+
+
+def framework_of(command: Sequence[str], folder: Path) -> str:
+    """Return the only framework that the script imports, directly or through modules in ``folder``. Else return "plain"."""
+    found = _find_frameworks(command, folder, with_optional=True)
+    if len(found) > 1:  # a library of models may have readers for the files of other frameworks
+        found &= _find_frameworks(command, folder, with_optional=False)
+    return found.pop() if len(found) == 1 else "plain"
+
+
+def _find_frameworks(command: Sequence[str], folder: Path, with_optional: bool) -> set[str]:
+    program = find_python_program(command)
+    script = next((folder / word for word in command if word.endswith(".py")), None)
+    if program is not None and program.kind != "script":
+        acts = ImportScan([str(folder)], with_optional).read_program(program)
+    elif script is not None and script.is_file():
+        acts = ImportScan([str(script.parent), str(folder)], with_optional).read_file(script)
+    else:
+        return set()
+    modules = {act.name for act in acts if act.kind in IMPORTS}
+    table = OWN_MODULES if modules & OWN_MODULES.keys() else LIBRARIES
+    return {table[module] for module in modules & table.keys()}

@@ -1,0 +1,1 @@
+"""Uploads data to the server, and downloads a job's files."""

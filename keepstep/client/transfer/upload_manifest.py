@@ -1,0 +1,155 @@
+"""The format of an upload, shared by client, server and nodes. PURE.
+
+All files of a folder, end to end, are cut into parts of equal size. So small files travel together, and a large one travels in pieces.
+A part is named after its checksum, and an upload after its manifest, so neither can change.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.common.validation.file_paths import find_file_above
+
+SCHEME = "upload://"
+UPLOAD_ID = r"[A-Za-z0-9][A-Za-z0-9_-]{0,39}-[0-9a-f]{16}"
+CHECKSUM = r"[0-9a-f]{32}"
+MANIFEST, PARTS = "manifest.json", "parts"  # in the folder of an upload
+PART_BYTES = 8 << 20
+MAX_MANIFEST = 128 << 20  # bytes; enough for a million files or 20 TiB
+MAX_PATH = 4096  # characters; Linux allows as many bytes
+_STRING = r'"(?:[^"\\]++|\\.)*+"'
+_SIZE = r"[0-9]{1,19}"
+_BATCH = 1000  # entries that are parsed at a time
+_SHAPE = f"must be an object with files of whole sizes, parts with checksums of 32 hex digits, and part_bytes from 1 to {PART_BYTES}"
+
+Span = tuple[str, int, int]  # path, offset, length
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """``files``: sizes in bytes by relative path. ``parts``: their checksums, in order."""
+
+    files: dict[str, int]
+    part_bytes: int
+    parts: list[str]
+
+    @classmethod
+    def parse(cls, data: bytes) -> Manifest:
+        """Raises ValueError. Only the server and the nodes parse, so this may need Python 3.11."""
+        found = cls(**_ManifestReader(data).read_fields())
+        if not (found.files and 0 < found.part_bytes <= PART_BYTES):
+            raise ValueError(_SHAPE)
+        if len(found.parts) != (count := -(-found.size // found.part_bytes)):
+            raise ValueError(f"has {len(found.parts)} parts, but its files fill {count}")
+        check_paths(found.files)
+        return found
+
+    @property
+    def size(self) -> int:
+        return sum(self.files.values())
+
+    def encode(self) -> bytes:
+        return json.dumps(vars(self), separators=(",", ":")).encode()
+
+
+class _ManifestReader:
+    """Parses only JSON in the shape of a manifest, piece by piece. Methods raise ValueError.
+
+    ``json.loads`` would build any objects, at up to 50 times the size of their text, and block all other threads meanwhile."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._offset = 0
+
+    def read_fields(self) -> dict[str, Any]:
+        readers = {"files": self._read_files, "part_bytes": lambda: int(self._expect(_SIZE)), "parts": self._read_parts}
+        fields: dict[str, Any] = {}
+        while readers:
+            self._expect("," if fields else r"\{")
+            name = json.loads(self._expect(_STRING))
+            self._expect(":")
+            if name not in readers:
+                raise ValueError(_SHAPE)
+            fields[name] = readers.pop(name)()
+        self._expect(r"\}\s*+\Z")
+        return fields
+
+    def _read_files(self) -> dict[str, int]:
+        files: dict[str, int] = {}
+        for batch in self._read_batches("{", rf"{_STRING}\s*+:\s*+{_SIZE}", "}"):
+            files.update(batch)
+        return files
+
+    def _read_parts(self) -> list[str]:
+        return [part for batch in self._read_batches("[", f'"{CHECKSUM}"', "]") for part in batch]
+
+    def _read_batches(self, opening: str, entry: str, closing: str) -> Iterator[Any]:
+        self._expect(re.escape(opening))
+        if self._accept(re.escape(closing)):
+            return
+        while True:
+            entries = self._expect(rf"{entry}(?:\s*+,\s*+{entry}){{0,{_BATCH}}}")
+            yield json.loads(opening.encode() + entries + closing.encode())
+            if not self._accept(","):
+                break
+        self._expect(re.escape(closing))
+
+    def _accept(self, pattern: str) -> bytes | None:
+        found = re.compile(rf"\s*+({pattern})".encode()).match(self._data, self._offset)
+        if found is None:
+            return None
+        self._offset = found.end()
+        return found[1]
+
+    def _expect(self, pattern: str) -> bytes:
+        text = self._accept(pattern)
+        if text is None:
+            raise ValueError(_SHAPE)
+        return text
+
+
+def check_paths(files: Mapping[str, object]) -> None:
+    """Raise ValueError unless all keys can be the paths of files in one folder."""
+    for path in files:
+        if len(path) > MAX_PATH:
+            raise ValueError(f"the path of the file {path[:60]!r}... has more than {MAX_PATH} characters; shorten it")
+        if any(name in ("", ".", "..") or "\0" in name for name in path.split("/")):
+            raise ValueError(f"{path!r} cannot be the name of a file in a folder")
+        if (folder := find_file_above(path, files)) is not None:
+            raise ValueError(f"{folder!r} is both a file and a folder")
+
+
+def cut(files: dict[str, int], part_bytes: int) -> Iterator[list[Span]]:
+    """Yield the pieces of files that make up each part."""
+    spans: list[Span] = []
+    room = part_bytes
+    for path, size in files.items():
+        offset = 0
+        while offset < size:
+            length = min(room, size - offset)
+            spans.append((path, offset, length))
+            offset, room = offset + length, room - length
+            if not room:
+                yield spans
+                spans, room = [], part_bytes
+    if spans:
+        yield spans
+
+
+def checksum(part: bytes) -> str:
+    return hashlib.sha256(part).hexdigest()[:32]  # users share equal parts, so none must be able to forge one
+
+
+def upload_id(name: str, manifest: bytes) -> str:
+    """Return the id of an upload: the name of its folder for people, then a hash of its manifest."""
+    readable = re.sub(r"[^A-Za-z0-9_-]+", "-", name).lstrip("-_")[:40] or "data"
+    return f"{readable}-{hashlib.sha256(manifest).hexdigest()[:16]}"
+
+
+def belongs_to(upload: str, manifest: bytes) -> bool:
+    return upload == upload_id(upload.rpartition("-")[0], manifest)

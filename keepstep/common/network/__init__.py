@@ -1,0 +1,1 @@
+"""How ranks share values through a store, and keep untrusted peers off their ports."""

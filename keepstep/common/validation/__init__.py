@@ -1,0 +1,1 @@
+"""Checks of users' input that client, server and nodes apply alike."""

@@ -1,0 +1,61 @@
+"""Decides whether a restart gets the order of a torch DataLoader back. What we cannot restore, we do not trust."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from keepstep.state.arrays import is_a
+
+REPEATABLE = "keepstep_repeatable"  # attribute; see ``keepstep.data.mark_repeatable``
+STREAM = "datasets.iterable_dataset.IterableDataset"
+LOADER = "torchdata.stateful_dataloader.stateful_dataloader.StatefulDataLoader"
+_LOST = "KeepStep cannot restore the order of {name}, so a restart may skip or repeat samples. "
+_OR_MARK = "If it gives the same order after a restart, pass it to keepstep.data.mark_repeatable"
+_DATASET = (
+    "Its dataset ({kind}) has no saved position. Use a dataset with indices, a stream of `datasets`, or a dataset with state_dict and "
+    f"load_state_dict in a StatefulDataLoader. {_OR_MARK}"
+)
+_SAMPLER = (
+    "Its sampler ({kind}) has no saved state. Use shuffle=True, a DistributedSampler, or a sampler with state_dict and load_state_dict. "
+    f"{_OR_MARK}"
+)
+_UNORDERED = "Its workers may overtake each other. Remove in_order=False"
+_FIXED_ORDERS = ("torch.utils.data.SequentialSampler", "builtins.list", "builtins.tuple", "builtins.range", "numpy.ndarray")
+
+
+def check_order(loader: Any, state: Any = None) -> str | None:
+    """Return a warning with the placeholder {name}, or None if the order is safe.
+
+    ``state`` is the ``state_dict`` with which the loader resumes. None: its sampler runs again, with the same random numbers."""
+    dataset = loader.dataset
+    if loader.num_workers > 1 and not getattr(loader, "in_order", True):
+        return _LOST + _UNORDERED
+    if not is_a(dataset, "torch.utils.data.IterableDataset"):
+        if state is None or _restores_sampler(loader, state):
+            return None
+        return _LOST + _SAMPLER.format(kind=type(sampler_of(loader)).__name__)
+    if (is_a(loader, LOADER) and hasattr(dataset, "state_dict")) or _has_entry(state, "dataset_iter_state"):
+        return None
+    if is_a(dataset, "accelerate.data_loader.IterableDatasetShard"):
+        dataset = dataset.dataset
+    if is_a(dataset, STREAM) or hasattr(dataset, REPEATABLE):
+        return None
+    return _LOST + _DATASET.format(kind=type(dataset).__name__)
+
+
+def sampler_of(loader: Any) -> Any:
+    """Return the sampler that decides the order."""
+    return loader.sampler if loader.batch_sampler is None else getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
+
+
+def _restores_sampler(loader: Any, state: Any) -> bool:
+    sampler = sampler_of(loader)
+    if is_a(sampler, *_FIXED_ORDERS) or hasattr(sampler, REPEATABLE) or hasattr(sampler, "set_epoch"):  # we restore that epoch
+        return True
+    if loader.batch_sampler is None:
+        return hasattr(sampler, "state_dict") or is_a(sampler, "torchdata.stateful_dataloader.sampler.RandomSampler")
+    return hasattr(loader.batch_sampler, "state_dict") or _has_entry(state, "sampler_state") or _has_entry(state, "sampler_iter_state")
+
+
+def _has_entry(state: Any, key: str) -> bool:
+    return isinstance(state, dict) and (state.get(key) is not None or any(_has_entry(item, key) for item in state.values()))

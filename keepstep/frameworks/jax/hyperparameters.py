@@ -1,0 +1,52 @@
+"""Applies changed hyperparameters to the restored state of ``optax.inject_hyperparams``.
+
+See ``keepstep.state.hyperparameters``.
+Other Optax optimizers keep their settings in functions, so the script's values count anyway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import jax
+import numpy as np
+
+from keepstep.frameworks.jax.arrays import node_of
+from keepstep.state.hyperparameters import Change, Settings, rescaled, shown
+
+
+class JaxSettings(Settings):
+    """``leaves_of`` returns the leaves of a part by path. ``with_leaves(name, part, nodes)`` returns the part with some replaced."""
+
+    def __init__(
+        self, parts: Mapping[str, Any], leaves_of: Callable[[Any], dict[str, Any]], with_leaves: Callable[[str, Any, dict[str, Any]], Any]
+    ) -> None:
+        super().__init__(parts)
+        self._leaves_of, self._with_leaves = leaves_of, with_leaves
+        self._records = {name: {path: _read(leaf) for path, leaf in self._hyperparameters(part).items()} for name, part in parts.items()}
+
+    def _hyperparameters(self, part: Any) -> dict[str, Any]:
+        named = {path: leaf for path, leaf in self._leaves_of(part).items() if "hyperparams" in path and "hyperparams_states" not in path}
+        return {path: leaf for path, leaf in named.items() if isinstance(leaf, jax.Array) and not leaf.shape and not leaf.is_deleted()}
+
+    def optimizers(self) -> dict[str, Any]:
+        return self._records
+
+    def merge_optimizers(self, parts: dict[str, Any], old: dict[str, Any]) -> tuple[dict[str, Any], list[Change]]:
+        parts, changes = dict(parts), []
+        for name, record in self._records.items():
+            edited = {path: old[name][path] for path, new in record.items() if old.get(name, {}).get(path, new) != new}
+            leaves, nodes = self._hyperparameters(parts[name]) if edited else {}, {}
+            for path, before in edited.items():
+                value, change = rescaled(before, record[path], _read(leaves[path])), Change(name + path, before, record[path])
+                nodes[path] = node_of(leaves[path]) | {"data": np.asarray(value, leaves[path].dtype)}
+                changes.append(change if value == change.new else replace(change, note=f"its schedule is now at {shown(value)}"))
+            if nodes:
+                parts[name] = self._with_leaves(name, parts[name], nodes)
+        return parts, changes
+
+
+def _read(leaf: Any) -> float:
+    return float(node_of(leaf)["data"])

@@ -1,0 +1,1 @@
+"""Creates and watches PyTorch's process groups. Start at ``process_groups``."""

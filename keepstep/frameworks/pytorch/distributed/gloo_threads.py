@@ -1,0 +1,37 @@
+"""Keeps gloo's threads from aborting a rank that has finished its work.
+
+After a collective, such a thread frees the tensors, and needs the GIL to do so. If Python is shutting down by then, the process aborts with
+"terminate called without an active exception". ``destroy_process_group`` does not wait for the threads while a model still uses the group.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from pathlib import Path
+
+from keepstep.system.process_stat import parse_process_stat
+
+POLL_S = 0.002
+LIMIT_S = 2.0
+
+
+def wait_until_idle() -> None:
+    """Release the GIL until gloo's threads sleep, at most for LIMIT_S."""
+    deadline = time.monotonic() + LIMIT_S
+    before: list[str] = []
+    while (states := _states()) and time.monotonic() < deadline:
+        if states == before and "R" not in states:  # twice, because a thread also sleeps while it waits for the GIL
+            return
+        before = states
+        time.sleep(POLL_S)
+
+
+def _states() -> list[str]:
+    found = []
+    for file in Path("/proc/self/task").glob("*/stat"):
+        with contextlib.suppress(OSError):
+            thread = parse_process_stat(file.read_bytes())
+            if thread.name == b"pt_gloo_runloop":
+                found.append(thread.state)
+    return found

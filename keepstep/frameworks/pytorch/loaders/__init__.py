@@ -1,0 +1,1 @@
+"""Resumes torch DataLoaders in the middle of an epoch. Start at ``replay``."""

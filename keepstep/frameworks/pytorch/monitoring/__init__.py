@@ -1,0 +1,1 @@
+"""Measures a PyTorch rank: its steps, waits, metrics and profiles."""

@@ -1,0 +1,1 @@
+"""Saves and restores modules, optimizers and their shards. Start at ``modules``."""

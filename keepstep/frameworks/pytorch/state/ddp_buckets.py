@@ -1,0 +1,75 @@
+"""Keeps the order of DDP's gradient buckets across restarts, so that results stay exact with three or more ranks.
+
+After the first backward pass, DDP rebuilds its buckets in the order in which gradients became ready. The position of an element in a bucket
+decides in which order the ranks' values are summed, and with three or more ranks that changes the last bits. So we record the order in the
+first pass, and after a restore replay it with a pass of zeros. Two ranks do not need this, because a + b equals b + a.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from keepstep.frameworks.pytorch.wrappers import ddp_modules
+
+
+class BucketOrder:
+    """The order for one DDP module, as indices of its trainable parameters. ``known`` is None until the first pass."""
+
+    def __init__(self, ddp: DistributedDataParallel) -> None:
+        self.ddp = ddp
+        self.known: torch.Tensor | None = None
+        self._recorded: dict[int, None] = {}
+        self._handles = [param.register_post_accumulate_grad_hook(self._recorder(i)) for i, param in enumerate(_trainable(ddp))]
+
+    def _recorder(self, index: int) -> Any:
+        def record(param: torch.Tensor) -> None:
+            if self.ddp.require_forward_param_sync:  # like DDP, ignore passes under no_sync
+                self._recorded[index] = None
+
+        return record
+
+    def step_finished(self) -> None:
+        if self.known is None and self._recorded:
+            self.set_order(torch.tensor(list(self._recorded), dtype=torch.int32))
+
+    def set_order(self, order: torch.Tensor) -> None:
+        """Set the order and stop recording."""
+        self.known = order
+        for handle in self._handles:
+            handle.remove()
+        self._handles = []
+
+    def replay(self, order: torch.Tensor) -> None:
+        """Run a backward pass of zeros on all ranks, so that DDP builds the same buckets as before the restart."""
+        ddp, params = self.ddp, _trainable(self.ddp)
+        self.set_order(order)
+        with torch.enable_grad():
+            total = torch.zeros((), device=params[0].device)
+            for index in reversed(order.tolist()):  # gradients of the last term are ready first
+                total = total + params[index].sum().to(total)
+            ddp.reducer.prepare_for_forward()
+            ddp.reducer.prepare_for_backward([])
+            total.backward(torch.zeros_like(total))
+        for param in params:
+            param.grad = None
+
+
+def bucket_orders(parts: dict[str, Any], earlier: dict[str, BucketOrder]) -> dict[str, BucketOrder]:
+    """Return the order of each DDP part that needs one, and reuse those in ``earlier`` whose module is unchanged."""
+    found = {}
+    for name, ddp in ddp_modules(parts).items():
+        if _needs_order(ddp):
+            found[name] = earlier[name] if name in earlier and earlier[name].ddp is ddp else BucketOrder(ddp)
+    return found
+
+
+def _needs_order(ddp: DistributedDataParallel) -> bool:
+    # DDP never rebuilds buckets with find_unused_parameters, and a static graph has a fixed order.
+    return ddp.process_group.size() > 2 and not ddp.find_unused_parameters and not ddp.static_graph
+
+
+def _trainable(ddp: DistributedDataParallel) -> list[torch.Tensor]:
+    return [param for param in ddp.module.parameters() if param.requires_grad]

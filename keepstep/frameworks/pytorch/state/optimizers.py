@@ -1,0 +1,55 @@
+"""Restores an optimizer with every bit, into the tensors that it has, and without a second copy of its state on the device."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+import torch
+
+from keepstep.frameworks.pytorch.state.sharded import fit, is_zero, laid_out_like, local_state_of_zero, parameters, read_into, room_for
+from keepstep.state.in_place import label, write
+from keepstep.state.saved_arrays import Reads, SavedArray, loaded
+
+
+def load_optimizer(optimizer: Any, state: dict[str, Any], replaced: Collection[str] = ()) -> None:
+    """Convert shards to the current layout. ``replaced``: see ``Originals``. Raises StateError, ValueError."""
+    if is_zero(optimizer):
+        optimizer, state = optimizer.optim, local_state_of_zero(optimizer, state)
+    uploads = type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict  # another one may keep its state on the CPU
+    places = [place for group in state["param_groups"] for place in group["params"]]
+    entries, params = dict(state["state"]), parameters(optimizer)
+    with Reads() as reads:
+        for i, (place, param) in enumerate(zip(places, params, strict=False)):
+            if place in entries:
+                live = {key: old for key, old in optimizer.state.get(param, {}).items() if label(("state", i, key)) not in replaced}
+                entries[place] = {
+                    key: _value(reads, f"{place}/{key}", value, param, live.get(key), uploads and key != "step")
+                    for key, value in entries[place].items()
+                }
+    entries = loaded(entries)
+    groups = [_group(*pair) for pair in zip(state["param_groups"], optimizer.param_groups, strict=False)]
+    optimizer.load_state_dict(state | {"state": entries, "param_groups": groups + state["param_groups"][len(groups) :]})
+    for place, param in zip(places, params, strict=True):
+        for key, value in entries.get(place, {}).items():
+            now = optimizer.state[param].get(key)
+            if isinstance(value, torch.Tensor) and isinstance(now, torch.Tensor) and now.dtype != value.dtype:
+                optimizer.state[param][key] = value.to(now.device)  # torch has cast it to the parameter's type, which may lose bits
+
+
+def _value(reads: Reads, path: str, saved: Any, param: torch.Tensor, live: Any, upload: bool) -> Any:
+    """Return ``live`` if it can take the saved value. torch then has nothing to upload."""
+    target = room_for(saved, param, upload) if live is None else live
+    if read_into(reads, path, saved, target):
+        return target
+    if live is None and isinstance(saved, SavedArray) and saved.spec.kind == "torch" and not saved.shape:
+        return reads.new(saved)
+    value = fit(path, saved, param)
+    return live if live is not None and write(live, value) else laid_out_like(param, value)
+
+
+def _group(saved: dict[str, Any], live: dict[str, Any]) -> dict[str, Any]:
+    """Adapt ``capturable``, which only accelerators support, because the state may come from another kind of device."""
+    if "capturable" not in saved or "capturable" not in live:
+        return saved
+    return saved | {"capturable": live["capturable"] or (saved["capturable"] and not all(param.is_cpu for param in live["params"]))}

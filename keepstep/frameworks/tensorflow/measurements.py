@@ -1,0 +1,72 @@
+"""What a trial measures in TensorFlow: the size of gradients, operations, and an all-reduce."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+
+from keepstep.frameworks.base import Prepared
+from keepstep.frameworks.exposed_communication import GPU, HOST, STEP_MARK, STREAM, Event
+from keepstep.frameworks.tensorflow.keras_variables import unwrapped
+
+_OPERATION = re.compile(r"[^:]+:(\w+)")  # name and type
+_ONLY_WAITS = re.compile(r"\w*(Recv|PartitionedCall|While|If|Case)")  # for other threads
+
+
+def gradient_bytes(parts: Collection[Any], optimizers: int) -> int | None:
+    """Return None if there are more models than optimizers, because one may be a teacher or an average."""
+    models = [found for part in parts if hasattr(type(part), "trainable_variables") and (found := part.trainable_variables)]
+    single = [part for part in parts if isinstance(unwrapped(part), tf.Variable) and part.trainable]
+    if len(models) > max(1, optimizers):
+        return None
+    variables = {id(variable): variable for group in (*models, single) for variable in group}.values()
+    sizes = ((math.prod(variable.shape), tf.as_dtype(variable.dtype)) for variable in variables)
+    return sum(count * dtype.size for count, dtype in sizes if dtype.is_floating) or None
+
+
+def events(file: Path) -> Iterator[Event]:
+    """Yield the steps of a trace, and the operations of the devices that train."""
+    from tensorflow.tsl.profiler.protobuf.xplane_pb2 import XSpace
+
+    on_cpu = not tf.config.get_visible_devices("GPU")
+    for plane in XSpace.FromString(file.read_bytes()).planes:
+        names = {number: metadata.name for number, metadata in plane.event_metadata.items()}
+        marks = {number: name for number, name in names.items() if name == STEP_MARK}
+        operations = _types(names) if on_cpu and plane.name == HOST else {}
+        for lane, line in enumerate(plane.lines):
+            has_kernels = plane.name.startswith(GPU) and line.name.startswith(STREAM)
+            wanted = names if has_kernels else marks if line.name.startswith("tf_data") else marks | operations
+            for event in line.events:
+                if event.metadata_id in wanted:
+                    start = line.timestamp_ns + event.offset_ps // 1000
+                    yield Event(plane.name, lane, wanted[event.metadata_id], start, start + event.duration_ps // 1000)
+
+
+def _types(names: dict[int, str]) -> dict[int, str]:
+    found = {number: match[1] for number, name in names.items() if (match := _OPERATION.fullmatch(name))}
+    return {number: kind for number, kind in found.items() if not _ONLY_WAITS.fullmatch(kind)}
+
+
+def prepare_all_reduce(strategy: Any, values: Any) -> Prepared:
+    """Put a float32 vector on this rank's devices, ready to be summed over all ranks."""
+    local = len(strategy.extended.worker_devices)
+    copies = strategy.run(lambda: tf.identity(values / local))
+
+    def on_replica(copy: Any) -> Any:
+        total = tf.distribute.get_replica_context().all_reduce("SUM", tf.identity(copy))  # an argument has no device
+        return total, total[0]
+
+    graph = tf.function(lambda copies: strategy.experimental_local_results(strategy.run(on_replica, (copies,))), autograph=False)
+
+    def run() -> Any:
+        total, first = graph(copies)[0]
+        first.numpy()  # waits for the GPU
+        return total
+
+    return Prepared(run, np.asarray)

@@ -1,1 +1,0 @@
-"""What the callbacks for Lightning and transformers share. Start reading at ``training``."""

@@ -1,0 +1,4 @@
+"""Hooks and callbacks for libraries on top of a framework: trainers, trackers, launch tools.
+
+``keepstep.frameworks.site.sitecustomize`` installs each hook when a job imports its library.
+"""

@@ -1,0 +1,1 @@
+"""Protects Keras's ``model.fit``. Start at ``entry``, then read ``callback``."""

@@ -1,0 +1,166 @@
+"""Takes snapshots of a ``fit`` whose script has not added the callback. An undisturbed run computes what it would without KeepStep."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import tensorflow as tf
+
+import keepstep.run
+from keepstep.frameworks.gpu_presence import require_gpus
+from keepstep.frameworks.tensorflow.adapter import TensorFlow, is_optimizer
+from keepstep.integrations.keras.callback import KeepStep
+from keepstep.integrations.keras.fallback import fit_with_backups
+from keepstep.integrations.keras.fit_call import FitCall
+from keepstep.integrations.trainers.fallback import StepDown
+from keepstep.integrations.trainers.hyperparameters import describe_keras
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.protocol.rank_config import RankConfig
+from keepstep.reasons import EventReason
+from keepstep.state.tree import StateError, flatten
+
+_SKIPPED = (
+    "KeepStep skipped a fit that had finished before the restart. The code up to the next fit runs with the newest weights, "
+    "so what it saves or evaluates differs. To avoid that, add the callback keepstep.keras.KeepStep and check its `skipped`"
+)
+_OTHER_LENGTH = (
+    "This fit has epochs={now}, but had epochs={before} before the restart. KeepStep resumes after epoch {epoch}. "
+    "If your script subtracts finished epochs itself, it now trains too few: pass initial_epoch instead"
+)
+_PARTLY_RESTORED = (
+    "The restart has restored the model's weights, but not its optimizer or the variables that it creates later ({}). "
+    "Training goes on, and these start over. Create all variables before the first fit"
+)
+MAX_FITS_PER_STAGE = 1000  # each snapshot holds the callbacks' state of them all
+_FIT_COUNT = "fit_count"
+_STEP_DOWN = "step_down"  # in the memory of a stage, which may have many fits
+_abandoned: WeakKeyDictionary[Any, tuple[StepDown, str, str]] = WeakKeyDictionary()  # by model, with reason and remedy
+
+
+class _RunningTensorFlow(TensorFlow):
+    """Leaves the devices, the strategy and the seeds as the script has made them."""
+
+    @classmethod
+    def join(cls, environment: RankConfig) -> TensorFlow:
+        require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))
+        return cls("none", None)
+
+
+def check_state(model: Any) -> None:
+    """Raise an error if a snapshot of the model would fail."""
+    run = keepstep.run._started
+    if run is not None and not isinstance(run._session.framework, TensorFlow):
+        raise StateError("this process takes snapshots of another framework")
+    if model in _abandoned or (run is not None and run._session.stage.parts.get("model") is model):
+        return
+    shared, own = TensorFlow("none", None).capture({"model": model})
+    flatten((shared, own.tree()))
+
+
+def fit_with_snapshots(call: FitCall) -> Any:
+    """Return the result of the fit. Raises SystemExit if the job is being stopped."""
+    run, model = keepstep.run.current_or_start("tensorflow", _RunningTensorFlow), call.model
+    adapter = run._session.framework
+    assert isinstance(adapter, TensorFlow)
+    if isinstance(adapter, _RunningTensorFlow):
+        run.strategy = adapter.strategy = model.distribute_strategy
+    main = getattr(model, "optimizer", None)
+    optimizers = {f"model_{name}": value for name, value in vars(model).items() if is_optimizer(value) and value is not main}
+    callback = _AutomaticKeepStep(run, **optimizers)
+    if model not in _abandoned and callback.begins_stage(model):
+        _prepare_stage(run, call)
+    if model not in _abandoned:
+        _count_fit(run, model)
+    if model in _abandoned:
+        step_down, reason, remedy = _abandoned[model]
+        return fit_with_backups(call, ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, reason, remedy), step_down.announce)
+    call.arguments["callbacks"] = [*call.callbacks, callback]
+    adapter.is_unasked = True
+    try:
+        history = callback.run_fit(call)
+    finally:
+        adapter.is_unasked = False
+    if run.should_stop:
+        raise SystemExit(0)  # the rest of the script would test or publish a half-trained model
+    if callback.skipped:
+        run._session.warn(EventReason.STATE_CHANGED, _SKIPPED, _SKIPPED)
+    run._session.leave_trainer()
+    return history
+
+
+def _prepare_stage(run: keepstep.run.Run, call: FitCall) -> None:
+    run._session.end_stage()
+    run._session.stages.upcoming = hyperparameters = describe_keras(call.model, call.arguments["batch_size"])
+    step_down = run._session.stage.memory[_STEP_DOWN] = StepDown(hyperparameters)
+    run._session.stage.memory[_FIT_COUNT] = 0
+    if (earlier := step_down.recall()) and step_down.repeat(earlier, has_checkpoint=False):
+        _abandoned[call.model] = step_down, earlier.reason, earlier.remedy
+
+
+def _count_fit(run: keepstep.run.Run, model: Any) -> None:
+    """Give up the model's snapshots after too many fits, as in reinforcement learning."""
+    memory = run._session.stage.memory
+    memory[_FIT_COUNT] += 1
+    if memory[_FIT_COUNT] > MAX_FITS_PER_STAGE:
+        memory[_STEP_DOWN].has_abandoned = True
+        reason = f"KeepStep takes snapshots of only the first {MAX_FITS_PER_STAGE} fits of a model"
+        _abandoned[model] = memory[_STEP_DOWN], reason, "Call run.restore and run.step in your loop"
+
+
+class _AutomaticKeepStep(KeepStep):
+    is_automatic = True
+    _step_down: StepDown
+
+    def _guard(self) -> AbstractContextManager[None]:
+        if self._run.world_size > 1:  # workers have no way to tell each other
+            return nullcontext()
+        self._step_down = self._run._session.stage.memory[_STEP_DOWN]
+        return self._step_down.guard(self._run._session, self._fall_back)
+
+    def _fall_back(self, reason: str, remedy: str) -> None:
+        _abandoned[self.model] = self._step_down, reason, remedy
+        self._ending.close()
+        self._list.callbacks = self._all[1:-1]
+        self._step_down.announce(ProtectionReport(ProtectionLevel.NONE, reason, remedy))
+
+    def _restore(self) -> bool:
+        with self._guard():
+            return super()._restore()
+        return False
+
+    def on_train_begin(self, logs: Any = None) -> None:
+        if self.model in _abandoned:  # Keras is still going through its old list of callbacks
+            self._move_to_first_epoch()
+            return
+        super().on_train_begin(logs)
+        self._run._session.take_script()  # this fit may continue the stage of the last one
+        self._is_first_batch = True
+        epochs = self.params["epochs"]
+        if self._saved is not None and self._saved.get("epochs", epochs) > epochs:
+            text = _OTHER_LENGTH.format(now=epochs, before=self._saved["epochs"], epoch=self._saved["epoch"])
+            self._run._session.warn(EventReason.STATE_CHANGED, text, text)
+
+    def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+        if self._is_first_batch:  # it may have created variables
+            self._is_first_batch = False
+            self._accept_variables()
+        with self._guard():
+            super().on_train_batch_end(batch, logs)
+
+    def _accept_variables(self) -> None:
+        session = self._run._session
+        assert isinstance(session.framework, TensorFlow)
+        session.framework.check_restored()
+        session.stage.accept_changes()
+        for difference in session.framework.unrestored:
+            session.warn(EventReason.STATE_CHANGED, difference, _PARTLY_RESTORED.format(difference))
+
+    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+        with self._guard():
+            super().on_epoch_end(epoch, logs)
+
+    def on_train_end(self, logs: Any = None) -> None:
+        with self._guard():
+            super().on_train_end(logs)

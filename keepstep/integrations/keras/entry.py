@@ -1,0 +1,115 @@
+"""Gives each ``model.fit`` the best protection that fits it: snapshots, Keras's own weight files, or none.
+
+The hook runs in the middle of an import, and Keras may use another backend. So TensorFlow loads only when a fit needs it.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+from contextlib import ExitStack
+from contextvars import ContextVar
+from functools import cache, partial
+from typing import Any
+
+from keepstep.common.user_code import note_trainer_caller
+from keepstep.frameworks.site.sitecustomize import CALLBACKS_VARIABLE
+from keepstep.integrations.keras.fallback import fit_with_backups, tolerate_torn_backup
+from keepstep.integrations.keras.fit_call import FitCall
+from keepstep.integrations.trainers.auto_callback import find_script_run, is_left_to_script, step_aside_in_thread
+from keepstep.patches.patch import PatchMismatch
+from keepstep.patches.tensorflow import FIT, LEGACY_RESUME, RESUME
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.protocol.rank_config import read_environment
+from keepstep.rank.claim import RIVAL, find_other_launcher
+from keepstep.rank.concurrent_trainings import claim_for_trainer
+from keepstep.rank.step_down import step_down
+from keepstep.state.arrays import is_a
+
+_ADD_CALLBACK = "Call keepstep.start(), use run.strategy, and add the callback keepstep.keras.KeepStep"
+_TESTED_VERSION = "Use TensorFlow from 2.18 with Keras from 3.5"
+_is_fitting = ContextVar("is_fitting", default=False)  # a fit inside a callback belongs to the step of the outer one
+_backed_up = partial(ProtectionReport, ProtectionLevel.OWN_CHECKPOINTS)
+_unprotected = partial(ProtectionReport, ProtectionLevel.NONE)
+
+
+@cache
+def hook(package: Any) -> None:
+    """Wrap ``fit`` of keras or tf_keras. Raises PatchMismatch."""
+    FIT.check(Model=package.Model)
+    FIT.wrap(package.Model, fit=partial(_fit, package))
+
+
+def _fit(package: Any, fit: Any, model: Any, /, *args: Any, **options: Any) -> Any:
+    try:
+        bound = inspect.signature(fit).bind(model, *args, **options)
+    except TypeError:
+        bound = None  # Keras reports it
+    if bound is None or _is_fitting.get():
+        return fit(model, *args, **options)
+    note_trainer_caller(package.__name__)
+    _is_fitting.set(True)
+    try:
+        bound.apply_defaults()
+        return _protect(FitCall(package, fit, model, dict(list(bound.arguments.items())[1:])))
+    finally:
+        _is_fitting.set(False)
+
+
+def _protect(call: FitCall) -> Any:
+    if ours := [callback for callback in call.callbacks if is_a(callback, "keepstep.integrations.keras.callback.KeepStep")]:
+        obstacle = _find_model_obstacle(call)
+        return ours[0].run_fit(call) if obstacle is None else ours[0].fit_without_snapshots(call, obstacle)
+    if not os.environ.get("KEEPSTEP_SHM") or os.environ.get(CALLBACKS_VARIABLE) == "0" or is_left_to_script(is_keras=True):
+        return call.run()
+    with ExitStack() as undo:
+        for callback in call.callbacks_of("BackupAndRestore"):
+            undo.enter_context(FIT.wrap(callback, on_train_begin=tolerate_torn_backup))
+        if step_aside_in_thread():
+            return call.run()
+        if obstacle := _find_process_obstacle(call):
+            step_down(_backed_up(obstacle.reason, obstacle.remedy) if call.callbacks_of("BackupAndRestore") else obstacle)
+            return call.run()
+        if obstacle := _find_model_obstacle(call) or _find_state_obstacle(call):
+            return fit_with_backups(call, obstacle)
+        if not claim_for_trainer(read_environment()):
+            return fit_with_backups(call, _backed_up(RIVAL.reason, RIVAL.remedy))
+        from keepstep.integrations.keras.auto_callback import fit_with_snapshots
+
+        return fit_with_snapshots(call)
+
+
+def _find_process_obstacle(call: FitCall) -> ProtectionReport | None:
+    """Return why KeepStep can add no callback at all."""
+    environment = read_environment()
+    if environment.role or (environment.place.world_size > 1 and find_script_run() is None):
+        return _unprotected("This fit runs on several ranks, and the script connects them itself", _ADD_CALLBACK)
+    if isinstance(call.arguments["callbacks"], call.package.callbacks.CallbackList):
+        return _unprotected("This fit has its own CallbackList", "Pass the callbacks as a list")
+    return find_other_launcher(environment)
+
+
+def _find_model_obstacle(call: FitCall) -> ProtectionReport | None:
+    """Return why the callback ``KeepStep`` cannot follow this fit."""
+    if (backend := call.package.backend.backend()) != "tensorflow":
+        return _backed_up(f"KeepStep cannot take snapshots of Keras on the {backend} backend", "Set KERAS_BACKEND to tensorflow")
+    try:
+        (LEGACY_RESUME if call.package.__name__ == "tf_keras" else RESUME).check(Model=call.model)
+    except PatchMismatch as mismatch:
+        return _backed_up(f"KeepStep cannot take snapshots, because {mismatch}", _TESTED_VERSION)
+    executions = getattr(call.model, "steps_per_execution", None)
+    if executions is not None and sys.modules["tensorflow"].convert_to_tensor(executions) != 1:  # a variable in tf_keras
+        return _backed_up("This fit runs several steps at once", "Set steps_per_execution to 1 in model.compile")
+    return None
+
+
+def _find_state_obstacle(call: FitCall) -> ProtectionReport | None:
+    """Try to read the model's state now, so that no snapshot can end a training that never asked for one."""
+    try:
+        from keepstep.integrations.keras.auto_callback import check_state
+
+        check_state(call.model)
+    except Exception as error:
+        return _backed_up(f"KeepStep cannot read the state of this model: {error!r}", _TESTED_VERSION)
+    return None

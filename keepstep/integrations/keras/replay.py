@@ -1,0 +1,124 @@
+"""Brings a restarted ``fit`` to its position in any data: Keras runs its own loops again, without training and without other callbacks.
+
+So Keras creates the same iterators as before, in any version. With a seed, their number decides how tf.data shuffles.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.common.progress import PROGRESS
+from keepstep.frameworks.tensorflow.legacy_keras import Callback
+from keepstep.integrations.keras.fit_input import FitInput
+from keepstep.integrations.keras.timing import fetch_timer
+from keepstep.patches.tensorflow import REPLAY
+
+
+@dataclass
+class FitPosition:
+    """Where the next step of a fit is."""
+
+    first_epoch: int = 0
+    epoch: int = 0
+    batch: int = 0
+    epoch_length: int | None = None  # in batches, if Keras had to find it out
+
+
+class Replay(Callback):
+    """Takes the place of the training step and of all callbacks, until it has arrived."""
+
+    def __init__(self, arrive: Callable[[], None], creates_variables: bool) -> None:
+        super().__init__()
+        self._arrive, self._creates_variables = arrive, creates_variables
+        self.undo = ExitStack()
+        self._logs: Any = {}
+
+    def start(self, model: Any, callback_list: Any) -> None:
+        self.set_model(model)
+        self._train = model.train_function
+        self.undo.enter_context(REPLAY.replace(model, train_function=self._step))
+        self.undo.enter_context(REPLAY.replace(callback_list, callbacks=[self]))
+
+    def _step(self, iterator: Any) -> Any:
+        PROGRESS.show()
+        if self._creates_variables:  # only a real step creates them all; the restore that follows discards its update
+            self._creates_variables = False
+            fetch_timer().batch_begins(self.model)
+            self._logs = self._train(iterator)
+            fetch_timer().batch_ends()
+        else:
+            next(iterator)
+        return self._logs
+
+    def _finish(self) -> None:
+        self.undo.close()
+        self._arrive()
+
+
+class BatchReplay(Replay):
+    """Reads the finished batches of the current epoch."""
+
+    def __init__(self, arrive: Callable[[], None], batches: int) -> None:
+        super().__init__(arrive, creates_variables=True)  # those of the metrics
+        self._batches = batches
+
+    def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
+        if batch + 1 >= self._batches:
+            self._finish()
+
+    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
+        self._finish()  # the data has become shorter
+
+
+class EpochReplay(Replay):
+    """Passes the epochs before ``position``, and reads only what later epochs depend on. After ``limit_s``, it only counts."""
+
+    def __init__(self, arrive: Callable[[], None], creates_variables: bool, data: FitInput, position: FitPosition, limit_s: float) -> None:
+        super().__init__(arrive, creates_variables)
+        self._data, self._position = data, position
+        self._deadline = time.monotonic() + limit_s
+        self.has_given_up = False
+
+    def start(self, model: Any, callback_list: Any) -> None:
+        super().start(model, callback_list)
+        self._knows_length = bool(callback_list.params.get("steps") or self._position.epoch_length)
+        self.undo.enter_context(REPLAY.wrap(model, evaluate=self._evaluate, get_metrics_result=_tolerate_unbuilt))
+
+    def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
+        data = self._data
+        self.has_given_up = (data.spans_epochs or data.shares_shuffle) and time.monotonic() > self._deadline
+        fills_cache = data.has_cache and epoch == self._position.first_epoch
+        self._reads_all = fills_cache or not self._knows_length or (data.spans_epochs and not self.has_given_up)
+
+    def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
+        self._batch = batch
+
+    def _step(self, iterator: Any) -> Any:
+        starts_iterator = self._batch == 0 and not self._data.spans_epochs
+        if self._reads_all or starts_iterator or self._creates_variables:
+            super()._step(iterator)
+        elif self._batch == self._position.epoch_length:
+            raise StopIteration
+        return self._logs
+
+    def _evaluate(self, evaluate: Any, /, *args: Any, **options: Any) -> Any:
+        return evaluate(*args, **options) if self._data.shares_shuffle and not self.has_given_up else {}
+
+    def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
+        logs.clear()
+        if epoch + 1 >= self._position.epoch:
+            self._finish()
+
+    def on_train_end(self, logs: Any = None) -> None:
+        self._finish()  # tf_keras ends a fit whose data has become too short
+
+
+def _tolerate_unbuilt(get_metrics_result: Callable[[], Any]) -> Any:
+    try:
+        return get_metrics_result()
+    except ValueError:  # no step has built the metrics yet
+        return {}

@@ -1,0 +1,97 @@
+"""Measures how long ``model.fit`` waits for its dataset.
+
+Keras fetches each batch inside its graph, where no callback can see it. So while Keras builds that graph, we put a timestamp on each side
+of the fetch, and sum the differences in a variable. The batch itself is not touched. With op determinism, TensorFlow refuses
+timestamps, so we measure nothing. From 3.16 on, Keras fetches outside its graph, and a clock is enough.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache, partial
+from threading import get_ident
+from time import perf_counter
+from typing import Any
+from weakref import WeakSet
+
+import tensorflow as tf
+
+from keepstep.common.stopwatch import DATA_WAIT, STOPWATCH
+from keepstep.patches.tensorflow import DATA_TIMING
+
+# Keras's outer functions. XLA, which has no timestamps, compiles only the inner one.
+GRAPHS = ("multi_step_on_iterator", "one_step_on_iterator")
+READ_S = 0.25  # reading the variable costs too much for every short step
+
+
+class FetchTimer:
+    def __init__(self) -> None:
+        self._total: Any = None  # seconds; None if this TensorFlow cannot be measured
+        self._models: WeakSet[Any] = WeakSet()  # whose graphs have timestamps
+        self._armed = False  # the next fetch is that of a training step
+        self._begun = self._read_at = self._known = self._counted = 0.0
+        self._thread = 0  # that trains; a generator behind the dataset may use iterators in another
+        DATA_TIMING.attempt(self._install)
+
+    def _install(self) -> None:
+        from tensorflow.python.data.ops.iterator_ops import OwnedIterator
+        from tensorflow.python.distribute.input_lib import DistributedIterator
+        from tensorflow.python.framework.config import is_op_determinism_enabled
+        from tensorflow.python.ops.resource_variable_ops import ResourceVariable
+
+        DATA_TIMING.wrap(tf.config.experimental, enable_op_determinism=self._drop_graphs)
+        self._deterministic = is_op_determinism_enabled
+        for kind in (OwnedIterator, DistributedIterator):
+            DATA_TIMING.check(Iterator=kind)
+            DATA_TIMING.wrap(kind, __next__=self._fetch, get_next=self._fetch, get_next_as_optional=self._fetch)
+        with tf.device("/cpu:0"):
+            self._total = ResourceVariable(0.0, dtype=tf.float64, trainable=False)  # a strategy would mirror a tf.Variable
+
+    def _fetch(self, get_next: Any, /, *args: Any, **options: Any) -> Any:
+        fetch = partial(get_next, *args, **options)
+        if not self._armed or self._thread != get_ident():
+            return fetch()
+        self._armed = False  # a distributed iterator calls others
+        if tf.executing_eagerly():
+            return STOPWATCH.timed(DATA_WAIT, fetch)()
+        batch = self._between_timestamps(fetch) if tf.compat.v1.get_default_graph().name in GRAPHS else fetch()
+        self._armed = True  # TensorFlow builds a graph twice if it creates variables
+        return batch
+
+    def _between_timestamps(self, fetch: Callable[[], Any]) -> Any:
+        with tf.device("/cpu:0"):
+            begun = tf.timestamp()
+        with tf.control_dependencies([begun]):
+            batch = fetch()
+        tensors = [value for value in tf.nest.flatten(batch, expand_composites=True) if isinstance(value, tf.Tensor)]
+        with tf.device("/cpu:0"), tf.control_dependencies(tensors):
+            self._total.assign_add(tf.maximum(tf.timestamp() - begun, 0.0), read_value=False)
+        return batch
+
+    def batch_begins(self, model: Any) -> None:
+        self._armed, self._begun = self._total is not None and not self._deterministic(), perf_counter()
+        self._thread = get_ident()
+        if self._armed:
+            self._models.add(model)
+
+    def _drop_graphs(self, enable_determinism: Callable[[], None]) -> None:
+        """Make Keras rebuild the graphs that have timestamps. The next ``fit`` may run without our callback."""
+        for model in self._models:
+            model.make_train_function(force=True)
+        self._models.clear()
+        enable_determinism()
+
+    def batch_ends(self) -> None:
+        """Pass the waits on to the stopwatch. What does not fit into this step follows with the next ones."""
+        self._armed, now = False, perf_counter()
+        if self._total is not None and now - self._read_at >= READ_S:
+            self._known, self._read_at = float(self._total.numpy()), now
+        if (seconds := min(self._known - self._counted, now - self._begun)) > 0:
+            self._counted += seconds
+            STOPWATCH.add(DATA_WAIT, seconds)
+
+
+@cache
+def fetch_timer() -> FetchTimer:
+    """Return the process's timer. A graph outlives the ``fit`` that built it."""
+    return FetchTimer()

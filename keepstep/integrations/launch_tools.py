@@ -1,0 +1,175 @@
+"""Hooks for a torchrun, `accelerate launch` or `deepspeed` that the job's command starts, for example in a shell script.
+
+Each rank runs the command, and so its own copy of the tool. What that copy does depends on the processes that it asks for:
+
+- As many as the job has ranks: it runs only the process of its own rank.
+- Another number, and it is the only rank of its node: it starts them all, as it does without KeepStep. They get no snapshots.
+- Otherwise it fails, because several copies of one training would overwrite each other's files.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from keepstep.command.translation import BadCommand, Launch, parse_launch
+from keepstep.frameworks.gpu_presence import given_gpus
+from keepstep.integrations.nested_launch import exclusive_launch, kill_rank, run_rank_process
+from keepstep.patches.launch_tools import ACCELERATE_LAUNCH, DEEPSPEED_LAUNCH, OWN_STORE, TORCHRUN
+from keepstep.protocol.rank_config import LAUNCH_VARIABLE, TORCHRUN_VARIABLE, read_environment
+from keepstep.rank.claim import refuse_launcher
+
+_USES_OUR_STORE = "TORCHELASTIC_USE_AGENT_STORE"
+_NO_LOG_FILES = "keepstep: KeepStep takes the place of torchrun, so --redirects, --tee and --log-dir have no effect. Use `keepstep logs`"
+_SAME_FAILURE_S = 5  # torchrun itself sends SIGKILL 30 s after the first failure
+
+
+def hook_torchrun(api: Any) -> None:
+    """On GPUs, `accelerate launch` ends up here too."""
+    if TORCHRUN_VARIABLE in os.environ:
+        TORCHRUN.check(api=api)
+        TORCHRUN.wrap(api, launch_agent=partial(_launch_agent, api))
+
+
+def hook_accelerate(launch: Any) -> None:
+    if TORCHRUN_VARIABLE in os.environ:
+        ACCELERATE_LAUNCH.check(launch=launch)
+        ACCELERATE_LAUNCH.wrap(launch, simple_launcher=partial(_launch_one_process, launch))
+
+
+def hook_deepspeed(runner: Any) -> None:
+    if TORCHRUN_VARIABLE in os.environ:
+        DEEPSPEED_LAUNCH.check(runner=runner)
+        DEEPSPEED_LAUNCH.wrap(runner, main=_launch_deepspeed)
+
+
+def hook_rendezvous(rendezvous: Any) -> None:
+    if TORCHRUN_VARIABLE in os.environ:
+        OWN_STORE.check(rendezvous=rendezvous)
+        OWN_STORE.wrap(rendezvous, _create_c10d_store=partial(_create_store, _job_variables()))
+
+
+def _job_variables() -> dict[str, str]:
+    """Return torchrun's variables for this rank. The script may have changed those in the environment."""
+    variables: dict[str, str] = json.loads(os.environ[TORCHRUN_VARIABLE])
+    return variables
+
+
+def _launch_variables() -> dict[str, str]:
+    """Return the environment of a launched process. A single rank may run several tools at once, so each needs a port of its own."""
+    job = _job_variables()
+    if job["WORLD_SIZE"] == "1" and _USES_OUR_STORE not in job:
+        job["MASTER_PORT"] = _find_free_port()
+    return os.environ | job
+
+
+def _find_free_port() -> str:
+    with socket.create_server(("localhost", 0)) as listener:
+        return str(listener.getsockname()[1])
+
+
+def _check_size(launch: Launch) -> None:
+    """Raise BadCommand unless the tool asks for the job's ranks. After the job has shrunk, its full size counts too."""
+    config, given = read_environment(), given_gpus()
+    per_node = config.place.local_world_size
+    gpus = given.gpus if given else 0
+    try:
+        launch.check(config.place.world_size // per_node, per_node, gpus)
+    except BadCommand:
+        launch.check(config.full_world_size // per_node, per_node, gpus)
+
+
+def _match_ranks(parse: Callable[[], Launch | None]) -> Launch | None:
+    """Return the launch if it asks for the job's ranks, or None if the tool may run as it is. Raises NestedLauncher."""
+    try:
+        launch = parse()
+        assert launch is not None
+        _check_size(launch)
+    except BadCommand as problem:  # the tool must not run in here, or its errors would name this as their cause
+        _require_single_rank(problem)
+        return None
+    return launch
+
+
+def _require_single_rank(problem: BadCommand) -> None:
+    config = read_environment()
+    if config.place.local_world_size > 1:
+        refuse_launcher(config, f"{problem}. Or set resources.processes_per_node to 1: then the tool runs as it is, without snapshots")
+
+
+def _launch_agent(api: Any, original: Callable[..., Any], config: Any, entrypoint: Any, args: list[Any], **options: Any) -> Any:
+    nodes = config.max_nodes if config.min_nodes == config.max_nodes else f"{config.min_nodes}:{config.max_nodes}"
+    asked = Launch("torchrun", [], {"nnodes": str(nodes), "nproc_per_node": str(config.nproc_per_node)}, [])
+    if _match_ranks(lambda: asked) is None:
+        return _launch_all(api, config, partial(original, config, entrypoint, args, **options))
+    rank = read_environment().place.rank
+    if rank == 0:  # torchrun keeps these options private, so we cannot tell whether they are set
+        print(_NO_LOG_FILES, file=sys.stderr, flush=True)
+    if callable(entrypoint):
+        os.environ.update(_launch_variables())
+        with exclusive_launch():
+            return {rank: entrypoint(*args)}
+    run_rank_process([entrypoint, *map(str, args)], _launch_variables())
+    return {rank: None}
+
+
+def _launch_all(api: Any, config: Any, launch: Callable[[], Any]) -> Any:
+    """Let torchrun start its own processes."""
+    job = _job_variables()
+    host, _, port = config.rdzv_endpoint.rpartition(":")
+    if _USES_OUR_STORE in job and port == job["MASTER_PORT"] and config.max_nodes == 1:  # our store listens there
+        config.rdzv_endpoint = f"{host}:{_find_free_port()}"
+    config.max_restarts = 0  # only after our restart does a trainer look for its checkpoints
+    try:
+        return launch()
+    except api.ChildFailedError as error:
+        failures = error.failures.values()
+        latest = min(failure.timestamp for failure in failures) + _SAME_FAILURE_S
+        if any(failure.exitcode == -signal.SIGKILL and failure.timestamp <= latest for failure in failures):
+            kill_rank()
+        raise
+
+
+def _launch_one_process(launch: Any, original: Callable[[Any], None], args: Any) -> None:
+    """Run what accelerate starts without GPUs, or with a single one. Its variables would make each rank train alone."""
+    if getattr(args, "mpirun_hostfile", None):
+        _require_single_rank(BadCommand("accelerate launch would start mpirun in each rank; remove mpirun_hostfile"))
+        original(args)
+        return
+    command, env = launch.prepare_simple_launcher_cmd_env(args)
+    if read_environment().place.world_size > 1:
+        env |= _job_variables()
+        env |= {name: os.environ[name] for name in ("ACCELERATE_USE_CPU",) if name in os.environ}
+        env.pop("KMP_AFFINITY", None)  # it would bind all ranks to the same cores
+    run_rank_process(command, env)
+
+
+def _launch_deepspeed(original: Callable[[Any], None], args: list[str] | None = None) -> None:
+    launch = _match_ranks(partial(parse_launch, "pytorch", ["deepspeed", *(sys.argv[1:] if args is None else args)]))
+    if launch is None:
+        original(args)
+        return
+    program, *arguments = launch.command("${local_rank}")
+    run_rank_process([program if "no_python" in launch.options else sys.executable, *arguments], _launch_variables())
+
+
+def _create_store(job: dict[str, str], original: Callable[..., Any], hostname: str, port: int, *args: Any, **options: Any) -> Any:
+    """Connect to the store at a port, or open it."""
+    from torch.distributed import PrefixStore
+
+    is_ours = str(port) == job["MASTER_PORT"]
+    if not is_ours and os.environ.get("TORCHELASTIC_RUN_ID") == job["TORCHELASTIC_RUN_ID"] and _USES_OUR_STORE in os.environ:
+        before = os.environ.pop(_USES_OUR_STORE)
+        try:  # the script has chosen the port, as it does for mp.spawn, so no store listens there yet
+            return original(hostname, port, *args, **options)
+        finally:
+            os.environ[_USES_OUR_STORE] = before
+    store = original(hostname, port, *args, **options)
+    launch = os.environ.get(LAUNCH_VARIABLE, "0")
+    return PrefixStore(f"launch-{launch}", store) if is_ours and launch != "0" else store  # it still has the addresses of earlier launches

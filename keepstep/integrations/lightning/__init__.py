@@ -1,0 +1,1 @@
+"""Protects Lightning's ``Trainer.fit``. Start at ``entry``, then read ``callback``."""

@@ -1,0 +1,80 @@
+"""The Lightning callback ``KeepStep``: it resumes ``Trainer.fit`` bit for bit, and ends the script when the job is stopped.
+
+A fit that it cannot snapshot trains as it would alone, and resumes from Lightning's own checkpoints.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from keepstep.common.progress import PROGRESS
+from keepstep.integrations.lightning.fallback import CheckpointFit
+from keepstep.integrations.lightning.import_names import callback_bases, describe_mismatch
+from keepstep.integrations.trainers.auto_callback import is_added, is_left_to_script
+from keepstep.integrations.trainers.hyperparameters import describe_lightning
+from keepstep.integrations.trainers.support import TrainerPatches, Unsupported, in_job
+from keepstep.patches.patch import PatchMismatch
+
+_UPGRADE = "Use Lightning 2.5 or newer with torch 2.6 or newer, and the newest KeepStep"
+_import_error = ""
+try:
+    from keepstep.integrations.lightning.snapshot_fit import SnapshotFit
+except Exception as error:  # it needs far more of torch than the fallback does
+    _import_error = repr(error)
+
+
+class KeepStep(*callback_bases()):  # type: ignore[misc]
+    """``Trainer(callbacks=[KeepStep()])``. ``parts`` are further objects to save, as in ``run.restore``. Does nothing outside a job."""
+
+    def __init__(self, **parts: Any) -> None:
+        KeepStep.__bases__ = callback_bases()  # the script may have imported Lightning's other name meanwhile
+        self._parts = parts
+        self._fit: SnapshotFit | None = None
+        self._fallback: CheckpointFit | None = None
+
+    def setup(self, trainer: Any, module: Any, stage: str) -> None:
+        if stage != "fit" or not in_job():
+            return
+        self._fit = self._fallback = None
+        patches = TrainerPatches(trainer)
+        if self._is_scripts_own():
+            return
+        self._fallback = fallback = CheckpointFit(trainer, patches, describe_lightning(module, has_callback=not is_added(self)))
+        if fallback.refusal:
+            return
+        try:
+            if _import_error:
+                raise Unsupported(f"KeepStep cannot load its code for snapshots: {_import_error}", _UPGRADE)
+            self._fit = SnapshotFit(trainer, self._parts, patches, fallback, self._is_scripts_own)
+        except Unsupported as refusal:
+            fallback.take_over(refusal)
+        except PatchMismatch as mismatch:
+            fallback.take_over(Unsupported(describe_mismatch(trainer, mismatch), _UPGRADE))
+
+    def teardown(self, trainer: Any, module: Any, stage: str) -> None:
+        if stage == "fit":  # the script may keep or pickle this callback
+            self._fit = self._fallback = None
+
+    def _is_scripts_own(self) -> bool:
+        return is_added(self) and is_left_to_script()
+
+    def on_train_start(self, *_: Any) -> None:
+        if self._fallback is not None and self._fit is None and not self._is_scripts_own():
+            self._fallback.announce()  # the Tuner's searches never get here, so they do not lower the job's protection
+
+    def on_train_batch_start(self, *_: Any) -> None:
+        if self._fallback is not None:
+            self._fallback.note_logs()
+
+    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
+        if self._fit is not None:
+            self._fit.end_batch(outputs)
+
+    def on_train_end(self, *_: Any) -> None:
+        if self._fallback is not None:
+            self._fallback.note_logs()
+
+    def on_validation_batch_end(self, *_: Any, **__: Any) -> None:
+        PROGRESS.show()
+
+    on_test_batch_end = on_predict_batch_end = on_validation_batch_end

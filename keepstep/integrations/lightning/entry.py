@@ -1,0 +1,45 @@
+"""Adds KeepStep's callback to each call of Lightning's ``Trainer.fit`` in a job.
+
+The hook runs in the middle of Lightning's import, so the callback loads only when training begins.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from keepstep.integrations.trainers.auto_callback import find_script_run, is_added, step_aside_in_thread, with_one
+from keepstep.patches.lightning import ADD_CALLBACK
+
+_fitting: list[Any] = []  # the Lightning trainer that is inside ``fit``
+
+
+def hook_lightning(module: Any) -> None:
+    ADD_CALLBACK.wrap(module.Trainer, fit=_fit_with_callback)
+
+
+def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) -> Any:
+    from keepstep.common.user_code import note_trainer_caller
+    from keepstep.integrations.lightning.callback import KeepStep
+    from keepstep.integrations.trainers.support import remove_patches
+    from keepstep.rank.step_down import leave_trainer, note_termination
+
+    is_asked = any(isinstance(callback, KeepStep) and not is_added(callback) for callback in trainer.callbacks)
+    if not is_asked and step_aside_in_thread():
+        trainer.callbacks = [callback for callback in trainer.callbacks if not isinstance(callback, KeepStep)]
+        return fit(trainer, *args, **options)
+    if _fitting:  # a fit inside another one is part of that one's step
+        return fit(trainer, *args, **options)
+    trainer.callbacks = with_one(KeepStep, trainer.callbacks)  # Lightning replaces it if configure_callbacks returns one
+    note_trainer_caller(fit.__module__)
+    _fitting.append(trainer)
+    try:
+        result = fit(trainer, *args, **options)
+    finally:
+        _fitting.clear()
+        if getattr(trainer, "received_sigterm", False):  # Lightning then exits with code 0
+            note_termination()
+    leave_trainer()
+    if find_script_run() is None:
+        remove_patches(trainer)
+        trainer.callbacks = [callback for callback in trainer.callbacks if not (type(callback) is KeepStep and is_added(callback))]
+    return result

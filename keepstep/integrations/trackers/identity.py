@@ -1,0 +1,50 @@
+"""Gives each run that a script opens a key that is the same after a restart, on any node. Nothing is stored.
+
+Order alone is not enough, because scripts skip finished work. So a run is known by its job, rank, command and name. Order only decides
+between equal ones.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import socket
+import sys
+from collections import Counter
+
+from keepstep.rank.stages.arguments import read_arguments
+from keepstep.state.stage_keys import stable_words
+
+_MONTHS = "Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec"
+_CLOCK = r"(?:[-_T ]+\d\d(?:[-_:]?\d\d){1,2})?"
+_TIME_OR_ID = re.compile(
+    rf"""[0-9a-f]{{8}}-[0-9a-f-]{{27}}
+    | (?<![\d.])(?: 20\d\d[-_/]?[01]\d[-_/]?[0-3]\d{_CLOCK} | [12]\d{{9}} | \d\d(?:[-_:]\d\d){{2,}} | \d\d:\d\d )(?!\d)
+    | (?:{_MONTHS})[-_ ]?\d[-_:\d]*
+    | (?<![^\W_])(?<!\d\.)(?: [0-9a-f]{{8,}} | (?=\d*[a-f])[0-9a-f]{{6,7}} )(?![^\W_])""",
+    re.VERBOSE,
+)
+_opened: Counter[str] = Counter()
+
+
+def stable_name(name: str, host: str) -> str:
+    """Return a name without times, hexadecimal ids and the node's name. PURE."""
+    name = re.sub(rf"(?<![^\W_]){re.escape(host)}(?![^\W_])", "#", name)
+    return re.sub(r"#(?:\.\d+|[-_.: ]*#)*", "#", _TIME_OR_ID.sub("#", name))
+
+
+def next_key(*names: object) -> str | None:
+    """Return the key of the run that is being opened. Return None outside a job, and in the workers of a pool: they have no order."""
+    job, processes = os.environ.get("KEEPSTEP_JOB_ID"), sys.modules.get("multiprocessing")
+    if not job or (processes and processes.parent_process()):
+        return None
+    folders = "|".join([rf"/\S*{re.escape(job)}[^/]*", *map(re.escape, filter(None, [os.environ.get("TMPDIR")]))])  # they move with the job
+    words = [stable_name(re.sub(folders, "", str(word)), socket.gethostname()) for word in (*stable_words(read_arguments()), *names)]
+    text = repr([os.environ.get("KEEPSTEP_RANK"), *words])
+    _opened[text] += 1
+    return f"{job}-{hashlib.sha256(f'{text}{_opened[text]}'.encode()).hexdigest()[:8]}"
+
+
+def is_restart() -> bool:
+    return int(os.environ.get("KEEPSTEP_GENERATION") or 0) > 0 or int(os.environ.get("KEEPSTEP_ATTEMPT") or 0) > 1

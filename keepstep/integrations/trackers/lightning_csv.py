@@ -1,0 +1,102 @@
+"""Gives Lightning's CSVLogger its rows back after a restart, up to the step that training resumes from.
+
+A new logger deletes the file in its folder before we know that step. So we keep a backup beside it.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import os
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from fsspec.core import url_to_fs
+
+from keepstep.integrations.trackers.identity import is_restart
+from keepstep.patches.trackers import CSV_HISTORY
+from keepstep.state.arrays import is_a
+
+BACKUP_SUFFIX = ".before-restart"
+_LOGGERS = ("lightning.pytorch.loggers.CSVLogger", "pytorch_lightning.loggers.CSVLogger")
+_row_counts: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # by writer
+Rows = list[dict[str, str]]
+LogPositions = list[tuple[str, int]]  # the path of each file, and its number of rows
+
+
+def hook(module: Any) -> None:
+    CSV_HISTORY.wrap(module.ExperimentWriter, __init__=_create_writer, log_metrics=_count_row)
+
+
+def log_positions(trainer: Any) -> LogPositions:
+    return CSV_HISTORY.attempt(lambda: [_position(writer) for writer in _writers(trainer)]) or []
+
+
+def rewind_logs(trainer: Any, positions: LogPositions) -> None:
+    """Fill the trainer's files with the rows up to ``positions``, which may be in the folder of an earlier start."""
+    for writer, (path, count) in zip(_writers(trainer), positions, strict=False):
+        CSV_HISTORY.attempt(_rewind, writer, path, count)
+
+
+def _create_writer(create: Any, writer: Any, log_dir: str, *args: Any, **options: Any) -> None:
+    if is_restart():
+        _back_up(os.path.join(log_dir, writer.NAME_METRICS_FILE))
+    create(writer, log_dir, *args, **options)
+    CSV_HISTORY.check(ExperimentWriter=writer)
+    _row_counts[writer] = 0
+
+
+def _count_row(log: Any, writer: Any, *args: Any, **options: Any) -> None:
+    log(writer, *args, **options)
+    if writer in _row_counts:
+        _row_counts[writer] += 1
+
+
+def _writers(trainer: Any) -> list[Any]:
+    writers = [logger.experiment for logger in trainer.loggers if is_a(logger, *_LOGGERS)]
+    return [writer for writer in writers if writer in _row_counts]  # only rank 0 has real ones
+
+
+def _position(writer: Any) -> tuple[str, int]:
+    if writer.metrics:
+        writer.save()
+    path = writer.metrics_file_path
+    return path if "://" in path else os.path.abspath(path), _row_counts[writer]
+
+
+def _rewind(writer: Any, source: str, count: int) -> None:
+    rows = _read_history(source)[:count]
+    if len(rows) < count:
+        print(f"keepstep: {source} has lost {count - len(rows)} of its {count} rows. Keep it on a shared file system", flush=True)
+    files, path = url_to_fs(writer.metrics_file_path)
+    if files.isfile(path):
+        files.rm_file(path)
+    _row_counts[writer] = len(rows)
+    writer.metrics, writer.metrics_keys = rows, []
+    writer.save()
+
+
+def _back_up(url: str) -> None:
+    if not (rows := _read_history(url)):
+        return
+    files, path = url_to_fs(url + BACKUP_SUFFIX)
+    with files.open(f"{path}.new", "w", newline="") as file:
+        table = csv.DictWriter(file, sorted({name for row in rows for name in row}))
+        table.writeheader()
+        table.writerows(rows)
+    files.mv(f"{path}.new", path)
+
+
+def _read_history(url: str) -> Rows:
+    """Return the file's rows. The backup adds those that the last start had not yet put back."""
+    rows = _read_rows(url)
+    return rows + _read_rows(url + BACKUP_SUFFIX)[len(rows) :]
+
+
+def _read_rows(url: str) -> Rows:
+    files, path = url_to_fs(url)
+    if not files.isfile(path):
+        return []
+    with files.open(path, "r", newline="") as file:
+        whole_lines = file.read().rpartition("\n")[0]
+    return [{name: value for name, value in row.items() if name and value} for row in csv.DictReader(io.StringIO(whole_lines))]

@@ -1,0 +1,78 @@
+"""Keeps the folder that a library chooses for event files. TensorBoard shows one folder as one run."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import os
+import socket
+import time
+from typing import Any
+from weakref import WeakSet
+
+from keepstep.common.tracker_flush import FLUSHERS
+from keepstep.integrations.trackers.identity import next_key
+from keepstep.patches.trackers import LOGGER_VERSION, TRAINER_FOLDER, WRITER_FOLDER
+
+FLUSH_SECONDS = 1  # a killed rank loses what it has not written, and the default is two minutes
+_writers: WeakSet[Any] = WeakSet()
+
+
+def hook_writer(module: Any) -> None:
+    """For the SummaryWriter of PyTorch and of tensorboardX."""
+    WRITER_FOLDER.wrap(module.SummaryWriter, __init__=_create_writer)
+
+
+def _create_writer(create: Any, /, *args: Any, **options: Any) -> None:
+    call = inspect.signature(create).bind(*args, **options)
+    given = call.arguments
+    folder, comment = given.get("log_dir") or given.get("logdir"), given.get("comment") or ""
+    if not folder and (key := next_key("writer", comment)):
+        given["log_dir"] = os.path.join("runs", key + comment)
+    if "://" not in str(folder):
+        given.setdefault("flush_secs", FLUSH_SECONDS)
+    create(*call.args, **call.kwargs)
+    _writers.add(args[0])
+    FLUSHERS["TensorBoard"] = _flush
+
+
+def _flush() -> None:
+    time.sleep(0.5)  # tensorboardX does not wait for the events in its queue
+    for writer in list(_writers):
+        writer.flush()
+
+
+def hook_transformers(module: Any) -> None:
+    TRAINER_FOLDER.wrap(module.TensorBoardCallback, on_train_begin=_choose_folder)
+
+
+def _choose_folder(begin: Any, callback: Any, args: Any, *others: Any, **options: Any) -> Any:
+    runs = os.path.join(args.output_dir, "runs")
+    if hasattr(callback, "logging_dir"):
+        owner, is_default = callback, callback.logging_dir is None
+    else:  # transformers 4 has already named a folder after the time and the node
+        owner, is_default = args, os.path.dirname(args.logging_dir) == runs and args.logging_dir.endswith(f"_{socket.gethostname()}")
+    if is_default and (key := next_key("trainer", args.output_dir)):
+        owner.logging_dir = os.path.join(runs, key)
+    return begin(callback, args, *others, **options)
+
+
+def hook_lightning(module: Any) -> None:
+    """For the loggers of Lightning and of Fabric."""
+    LOGGER_VERSION.wrap(module.TensorBoardLogger, _get_next_version=_choose_version)
+
+
+def _choose_version(choose: Any, logger: Any) -> Any:
+    """Keep the number of the version, in a file beside the versions."""
+    from fsspec.core import url_to_fs  # it comes with Lightning
+
+    if os.environ.get("KEEPSTEP_RANK") != "0" or not (key := next_key("lightning", logger.root_dir)):
+        return choose(logger)
+    files, path = url_to_fs(os.path.join(logger.root_dir, f".{key}"))
+    with contextlib.suppress(OSError, ValueError):
+        return int(files.cat_file(path))
+    version = choose(logger)
+    with contextlib.suppress(OSError):  # the logger reports a folder that it cannot write
+        files.makedirs(logger.root_dir, exist_ok=True)
+        files.pipe_file(path, str(version).encode())
+    return version

@@ -1,0 +1,1 @@
+"""What the callbacks for Lightning, transformers and Keras share. Start at ``training``."""

@@ -1,0 +1,94 @@
+"""Reads the hyperparameters that a script has given to its trainer. Importing it loads no framework.
+
+Among the script's own values, only floats count. An integer may be a seed, and a string may be a path with the time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import lru_cache
+from inspect import signature
+from typing import Any
+
+from keepstep.integrations.trainers.auto_callback import find_script_run
+from keepstep.protocol.rank_config import read_environment
+from keepstep.state.stage_hyperparameters import Hyperparameters
+
+_DEPTH = 4  # of nested settings
+
+
+def describe_transformers(trainer: Any, has_callback: bool) -> Hyperparameters:
+    args = trainer.args
+    return _describe_module(trainer.model, has_callback).add(
+        optimizer=lambda: (args.learning_rate, args.weight_decay, args.max_grad_norm, str(args.optim), str(args.lr_scheduler_type)),
+        given_optimizer=lambda: _pick_floats(trainer.optimizer.defaults),
+        batch_size=lambda: (args.per_device_train_batch_size, args.gradient_accumulation_steps),
+    )
+
+
+def describe_lightning(module: Any, has_callback: bool) -> Hyperparameters:
+    return _describe_module(module, has_callback).add(hparams=lambda: _pick_floats(module.hparams))
+
+
+def add_lightning_setup(known: Hyperparameters, trainer: Any) -> Hyperparameters:
+    """Add what Lightning creates only inside ``fit``."""
+    return known.add(
+        shapes_after_setup=lambda: _list_shapes(trainer.lightning_module),
+        optimizer=lambda: [(type(each).__name__, list(map(_pick_floats, each.param_groups))) for each in trainer.optimizers],
+        batch_size=lambda: (trainer.train_dataloader.batch_size, trainer.accumulate_grad_batches),
+    )
+
+
+def describe_keras(model: Any, batch_size: int | None) -> Hyperparameters:
+    return Hyperparameters(is_automatic=find_script_run() is None).add(
+        layers=lambda: list(_describe_keras_layers(model)),
+        shapes=lambda: model.built and sorted(tuple(weight.shape) for layer in model.layers for weight in layer.weights),
+        optimizer=lambda: _describe_keras_optimizer(model.optimizer),
+        batch_size=lambda: batch_size,
+    )
+
+
+def _describe_keras_optimizer(optimizer: Any) -> object:
+    if optimizer.iterations.numpy():  # the script has loaded or trained it, and a callback may have changed its rate since
+        return None
+    return type(optimizer).__name__, _pick_floats(optimizer.get_config())
+
+
+def _describe_module(model: Any, has_callback: bool) -> Hyperparameters:
+    is_asked = has_callback or find_script_run() is not None or read_environment().framework in ("transformers", "lightning")
+    return Hyperparameters(is_automatic=not is_asked).add(
+        layers=lambda: sorted(map(_describe_layer, model.modules())),  # a script may build them from a set
+        shapes=lambda: _list_shapes(model),
+    )
+
+
+def _list_shapes(model: Any) -> list[tuple[int, ...]]:
+    return sorted(tuple(parameter.shape) for parameter in model.parameters())
+
+
+def _describe_keras_layers(layer: Any) -> Iterator[object]:
+    sizes = [vars(layer).get(name) for name in ("units", "filters", "output_dim")]  # an unbuilt layer has no shapes
+    yield _describe_layer(layer), [size for size in sizes if isinstance(size, int)]
+    for inner in getattr(layer, "layers", ()):
+        yield from _describe_keras_layers(inner)
+
+
+def _describe_layer(layer: Any) -> tuple[str, list[str]]:
+    """Return its class, and the arguments that it keeps as attributes, such as a rate of dropout."""
+    kind: type = type(layer)
+    return kind.__name__, _pick_floats({name: vars(layer).get(name) for name in _list_arguments(kind)}, depth=1)
+
+
+@lru_cache
+def _list_arguments(kind: Any) -> list[str]:
+    return list(signature(kind.__init__).parameters)
+
+
+def _pick_floats(settings: Mapping[Any, Any], depth: int = _DEPTH) -> list[str]:
+    found = []
+    for name, value in settings.items():
+        if isinstance(name, str) and isinstance(value, float):
+            found.append(f"{name}={value:.5g}")  # other hardware may compute other last digits
+        elif isinstance(value, Mapping) and depth > 1:
+            found += _pick_floats(value, depth - 1)
+    return sorted(found)

@@ -1,0 +1,90 @@
+"""Watches a sharded model that an attribute holds, such as the reference model of DPO or a teacher.
+
+Each forward pass replaces or frees its parameters and changes the fields of its wrappers. Only the shards and the user's fields are state.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch.distributed.fsdp import FullyShardedDataParallel
+
+from keepstep.frameworks.attributes.values import Loader, Saver
+from keepstep.frameworks.attributes.watches import SAMPLED_IN_TENSOR, Fields, Opaque, Watch, Watcher, sample_of
+from keepstep.frameworks.pytorch.state.flat_params import FlatModule, FlatShard, is_flattened, users_modules
+from keepstep.frameworks.pytorch.state.modules import module_state
+from keepstep.frameworks.pytorch.state.unsharded import reshard_at_each_step
+from keepstep.frameworks.pytorch.wrappers import is_engine, unwrap
+from keepstep.state.elastic import same
+from keepstep.state.in_place import write
+from keepstep.state.tree import StateError
+
+SHARDS = "shards()"  # key beside the modules
+
+
+def watch_sharded(model: Any, watcher: Watcher, depth: int) -> Watch:
+    """An engine that trains cannot be saved in this way, because its optimizer has the real weights."""
+    if watcher.known.reference(unwrap(model)):
+        return Watch(model)
+    try:
+        return Opaque(model) if is_engine(model) and model.basic_optimizer is not None else _Model(model, watcher, depth)
+    except StateError:
+        return Opaque(model)
+
+
+class _Model(Fields):
+    """Its fields are its shards, and all of its modules by name."""
+
+    def __init__(self, value: Any, watcher: Watcher, depth: int) -> None:
+        Watch.__init__(self, value)
+        self.watches = {SHARDS: _Shards(unwrap(value))}
+        modules = list(users_modules("module", unwrap(value)))
+        watcher.watched.update(id(module) for _, module, _ in modules)
+        self.watches |= {key: Fields(module, watcher, depth, weights=False, skipped=managed) for key, module, managed in modules}
+
+    def fields(self) -> dict[Any, Any]:
+        return {key: watch.value for key, watch in self.watches.items()}
+
+    def may_restore(self, key: Any) -> bool:
+        return key in self.watches
+
+
+class _Shards(Watch):
+    """This rank's pieces of the weights. All are saved once a sample of any has changed."""
+
+    def __init__(self, value: Any) -> None:
+        super().__init__(value)
+        reshard_at_each_step(value)
+        self._flat = FlatModule(value) if any(map(is_flattened, value.parameters())) else None
+        self._initial = [sample.clone() for sample in self._samples()]
+        if isinstance(value, FullyShardedDataParallel):
+            value.register_forward_pre_hook(self._renew)
+
+    def _renew(self, *_: Any) -> None:
+        """FSDP would keep using its gathered copy of the outermost weights after they have changed, but only until a restart."""
+        if self._flat and not torch.is_grad_enabled():
+            self._flat.drop_gathered()
+
+    def _pieces(self) -> dict[str, torch.Tensor]:
+        state = self._flat.contents() if self._flat else module_state(self.value)
+        found = {key: each.local if type(each) is FlatShard else getattr(each, "_local_tensor", each) for key, each in state.items()}
+        return {key: each.detach() for key, each in found.items() if torch.is_tensor(each)}
+
+    def _samples(self) -> list[torch.Tensor]:
+        plain = (piece for piece in self._pieces().values() if type(piece) is torch.Tensor and piece.layout == torch.strided)
+        return [piece[sample_of(piece.shape, SAMPLED_IN_TENSOR)] for piece in plain]
+
+    def changed(self) -> bool:
+        pairs = ((now, before.to(now)) for now, before in zip(self._samples(), self._initial, strict=True))  # FSDP casts buffers
+        return not all(now.equal(before) or same(now.cpu(), before.cpu()) for now, before in pairs)  # NaN
+
+    def save(self, saver: Saver, path: str) -> Any:
+        return self._pieces()
+
+    def load(self, saved: Any, loader: Loader, path: str) -> None:
+        if self._flat:
+            self._flat.drop_gathered()
+        for key, piece in self._pieces().items():
+            if not write(piece, saved[key].to(piece.dtype)):
+                raise ValueError(f"{key} had another shape or sharding")

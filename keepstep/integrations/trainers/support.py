@@ -1,0 +1,53 @@
+"""What a trainer's snapshots and its fallback share. It imports no framework, so it loads with any version."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+from keepstep.patches.patch import Patch
+from keepstep.protocol.rank_config import read_environment
+from keepstep.rank.stages.caller import find_caller
+from keepstep.state.tree import StateError
+
+_trainings: Counter[str] = Counter()  # by their place in the script
+
+
+def next_training_key(hyperparameters: str) -> str:
+    """Return a name for this job's training that is about to begin. It is the same after a restart, even if the script skips others."""
+    key = find_caller().key
+    place = f"{key.job}/{key.command}/{key.place}/{key.loops}/{hyperparameters if key.place else ''}"
+    _trainings[place] += 1
+    return f"{place}/{_trainings[place]}"
+
+
+def in_job() -> bool:
+    return read_environment().shm is not None
+
+
+def remove_patches(trainer: Any) -> None:
+    """Undo its ``TrainerPatches``. They cannot be pickled or copied."""
+    if patches := vars(trainer).pop("keepstep_patches", None):
+        patches.close()
+
+
+class Unsupported(StateError):
+    """KeepStep cannot snapshot this training. A callback catches this and PatchMismatch, and calls ``step_down``."""
+
+    def __init__(self, reason: str, remedy: str) -> None:
+        super().__init__(f"{reason}. {remedy}")
+        self.reason, self.remedy = reason, remedy
+
+
+class TrainerPatches(ExitStack):
+    """The wrappers of one training. If the script has called ``keepstep.start``, they stay to announce later evaluations."""
+
+    def __init__(self, trainer: Any) -> None:
+        super().__init__()
+        remove_patches(trainer)
+        trainer.keepstep_patches = self
+
+    def wrap(self, patch: Patch, owner: Any, /, **wrappers: Callable[..., Any]) -> None:
+        self.enter_context(patch.wrap(owner, **wrappers))

@@ -1,0 +1,1 @@
+"""Protects Hugging Face's ``Trainer.train``. Start at ``entry``, then read ``callback``."""

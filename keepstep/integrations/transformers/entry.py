@@ -1,0 +1,88 @@
+"""Gives each call of ``Trainer.train`` the best protection that fits: the script's own calls, snapshots, or the Trainer's checkpoints."""
+
+from __future__ import annotations
+
+import os
+import threading
+from contextlib import ExitStack
+from functools import cache, partial
+from typing import Any
+
+from keepstep.common.user_code import note_trainer_caller
+from keepstep.integrations.trainers.auto_callback import find_script_run, has_script_restored, step_aside_in_thread
+from keepstep.integrations.trainers.hyperparameters import describe_transformers
+from keepstep.integrations.trainers.support import remove_patches
+from keepstep.integrations.transformers.fallback import UPGRADE, OwnCheckpoints, accept_own_output
+from keepstep.patches.transformers import ENTRY, OUTPUT_DIR
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.rank.step_down import leave_trainer, step_down
+from keepstep.state.arrays import is_a
+
+_OWN_TRAIN = ProtectionReport(
+    ProtectionLevel.NONE,
+    "A subclass of Trainer trains without calling Trainer.train",
+    "Call super().train(), or name its checkpoints in restart.resume",
+)
+_EVENTS_OF_STEPS = ("on_step_begin", "on_step_end", "on_epoch_end")  # a subclass's own loop may leave some out
+_training: list[Any] = []  # the trainer that is inside ``train``
+
+
+@cache
+def install(module: Any) -> None:
+    """Hook the module ``transformers.trainer``."""
+    ENTRY.check(module=module)
+    ENTRY.wrap(module.Trainer, train=_train)
+    ENTRY.wrap(module.CallbackHandler, on_train_begin=_notice_other_training)
+    OUTPUT_DIR.wrap(module.TrainingArguments, __post_init__=accept_own_output)
+
+
+def _train(train: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **options: Any) -> Any:
+    is_asked = any(is_a(callback, "keepstep.transformers.KeepStep") for callback in trainer.callback_handler.callbacks)
+    if not is_asked and step_aside_in_thread():
+        return train(trainer, resume_from_checkpoint, *args, **options)
+    with ExitStack() as call:
+        if _is_new_training():
+            note_trainer_caller("transformers")
+            _training.append(trainer)
+            call.callback(_training.clear)
+            resume_from_checkpoint = _protect(trainer, resume_from_checkpoint, call, is_asked)
+        result = train(trainer, resume_from_checkpoint, *args, **options)
+    if not _training:
+        leave_trainer()
+        if find_script_run() is None:
+            remove_patches(trainer)
+    return result
+
+
+def _is_new_training() -> bool:
+    """A trainer that runs inside another one is part of that one's step."""
+    return bool(os.environ.get("KEEPSTEP_SHM")) and not _training
+
+
+def _protect(trainer: Any, checkpoint: Any, call: ExitStack, is_asked: bool) -> Any:
+    """Prepare snapshots and their fallback. Return the checkpoint that the Trainer should load."""
+    fallback = OwnCheckpoints(trainer, call, describe_transformers(trainer, is_asked))
+    call.enter_context(ENTRY.wrap(trainer.callback_handler, call_event=partial(_fall_back_at_step, fallback)))
+    try:
+        from keepstep.integrations.transformers.callback import prepare_snapshots
+    except Exception as error:  # other versions of the libraries may fail in any way
+        fallback.obstacle = f"KeepStep cannot load its callback for the Trainer ({error!r})", UPGRADE
+        return fallback.choose(checkpoint)
+    return prepare_snapshots(trainer, checkpoint, fallback, call)
+
+
+def _fall_back_at_step(fallback: OwnCheckpoints, notify: Any, event: str, /, *args: Any, **options: Any) -> Any:
+    """Step down if a step begins without snapshots. Only now can we tell what a subclass or a callback does."""
+    control = notify(event, *args, **options)
+    if fallback.obstacle and event in _EVENTS_OF_STEPS:
+        if has_script_restored():
+            fallback.obstacle = None
+        fallback.take_over()
+    return control
+
+
+def _notice_other_training(notify: Any, /, *args: Any, **options: Any) -> Any:
+    control = notify(*args, **options)
+    if _is_new_training() and threading.current_thread() is threading.main_thread() and not has_script_restored():
+        step_down(_OWN_TRAIN)
+    return control

@@ -1,0 +1,219 @@
+"""Resumes a Hugging Face Trainer from its own checkpoints, where KeepStep cannot take snapshots.
+
+A training leaves its name in each checkpoint that it writes. So a restart takes none that came with the code, or from another training.
+This module must work with any version of transformers, and without our callback.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from contextlib import ExitStack, suppress
+from functools import cache
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any
+from zipfile import is_zipfile
+
+import torch
+import torch.distributed as dist
+
+from keepstep.common import file_formats
+from keepstep.integrations.trackers.identity import is_restart
+from keepstep.integrations.trainers.fallback import StepDown, note_own_resume
+from keepstep.integrations.trainers.support import Unsupported
+from keepstep.patches.transformers import OWN_CHECKPOINTS
+from keepstep.protocol.node_files import write_whole
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.state.stage_hyperparameters import Hyperparameters
+from keepstep.state.stage_keys import stable_words
+
+_STATE_FILE = "trainer_state.json"  # the first rank writes it last
+_MARK = ".keepstep-"  # followed by the name of a training
+_CHECKPOINT = re.compile(r"checkpoint-(\d+)")
+_LAST_PRIORITY = 1000  # among the ways in which torch.load finds a device
+UPGRADE = "Use transformers 4.51 or newer with torch 2.6 or newer, and the newest KeepStep"
+
+
+class OwnCheckpoints:
+    """The fallback for one call of ``Trainer.train``. ``call`` is closed when that returns."""
+
+    def __init__(self, trainer: Any, call: ExitStack, hyperparameters: Hyperparameters) -> None:
+        # Why there are no snapshots, and the remedy. None once there are, or once the job knows.
+        self.obstacle: tuple[str, str] | None = (
+            f"{type(trainer).__name__} has its own training loop, or does not read its batches from one DataLoader",
+            "Keep the loop of transformers' Trainer, and return a DataLoader from get_train_dataloader",
+        )
+        self._trainer, self._call = trainer, call
+        self._folder = Path(trainer.args.output_dir)
+        self._is_search = getattr(trainer, "hp_search_backend", None) is not None
+        self.step_down = StepDown(hyperparameters)
+        self._mark = _MARK + _digest(self.step_down.key)
+        self._earlier = _EarlierFolders(self._mark, self._folder)
+
+    def choose(self, wanted: Any) -> Any:
+        """Return the value for ``resume_from_checkpoint``, in place of the script's. All ranks must call it."""
+        if not is_restart() or self._is_search:
+            return wanted
+        args = self._trainer.args
+        found = _checkpoints(self._folder)
+        own = [path for path in found if (path / self._mark).exists()]
+        if newest := self._find_newest():
+            if args.should_save:  # a finished training makes no step, so it never takes over
+                self._earlier.record()
+            _accept_numbered_cpus()
+            note_own_resume()
+            print(f"keepstep: The Trainer resumes from its own checkpoint {newest}", flush=True)
+            return str(newest)
+        if own and (wanted is True or (wanted and Path(wanted).resolve() in map(Path.resolve, own))):  # the script has found a torn one
+            return next((str(path) for path in reversed(found) if path not in own), None)
+        return wanted
+
+    def refuse_if_abandoned(self) -> None:
+        """Raise Unsupported if this training has given up snapshots before the restart. All ranks must call it."""
+        records = _gather(self.step_down.recall(), self._trainer.args.world_size) if is_restart() else []
+        earlier = next(filter(None, records), None)
+        if earlier and self.step_down.repeat(earlier, has_checkpoint=self._find_newest() is not None):
+            raise Unsupported(earlier.reason, earlier.remedy)
+
+    def _find_newest(self) -> Path | None:
+        """Return this training's newest checkpoint that is whole on all ranks."""
+        args, folders = self._trainer.args, (*map(Path, self._earlier.paths), self._folder)
+        own = [path for folder in folders for path in _checkpoints(folder) if (path / self._mark).exists()]
+        whole = {path.name: path for path in own if is_whole(path, args.process_index, args.world_size)}
+        names = set(whole).intersection(*_gather(list(whole), args.world_size))
+        return whole[max(names, key=lambda name: int(name.removeprefix("checkpoint-")))] if names else None
+
+    def take_over(self) -> None:
+        """Report the ``obstacle``, and mark the checkpoints from now on."""
+        if self.obstacle is None:
+            return
+        report = self._report(*self.obstacle)
+        self.obstacle = None
+        self.step_down.announce(report)
+        if self._trainer.args.should_save and not self._is_search:
+            self._earlier.record()
+            self._call.enter_context(OWN_CHECKPOINTS.wrap(self._trainer, save_model=self._save_model))
+            self._call.enter_context(OWN_CHECKPOINTS.wrap(self._trainer.callback_handler, on_save=self._end_save))
+
+    def _report(self, reason: str, remedy: str) -> ProtectionReport:
+        if self._is_search:  # a restart would draw other values
+            return ProtectionReport(ProtectionLevel.NONE, reason, "Use one job for each trial, as in a sweep")
+        if missing := _missing_setting(self._trainer.args, self._trainer.state.max_steps):
+            remedy = f"{missing}. For snapshots: {remedy}"
+            return ProtectionReport(ProtectionLevel.NONE, f"{reason}, and the Trainer saves no checkpoint to resume from", remedy)
+        return ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, reason, remedy)
+
+    def _current(self) -> Path:
+        return self._folder / f"checkpoint-{self._trainer.state.global_step}"
+
+    def _save_model(self, save: Any, output_dir: Any = None, *args: Any, **options: Any) -> Any:
+        """Mark a new checkpoint first, because the Trainer deletes older ones before it calls on_save."""
+        folder = self._current()
+        if output_dir is not None and Path(output_dir) == folder:
+            folder.mkdir(parents=True, exist_ok=True)
+            for mark in set(folder.glob(f"{_MARK}*")) - {folder / self._mark}:
+                mark.unlink(missing_ok=True)
+            if not (folder / _STATE_FILE).exists():  # else a mix of old and new files would look whole
+                (folder / self._mark).touch()
+        return save(output_dir, *args, **options)
+
+    def _end_save(self, notify: Any, /, *args: Any, **options: Any) -> Any:
+        with suppress(FileNotFoundError):  # a subclass may save elsewhere
+            (self._current() / self._mark).touch()
+        return notify(*args, **options)
+
+
+class _EarlierFolders:
+    """Remembers the ``output_dir`` of each start of a training, if only a time or an id in its name changes."""
+
+    def __init__(self, mark: str, folder: Path) -> None:
+        self.paths: list[str] = []
+        self._folder = os.path.abspath(folder)
+        self._writer = [os.environ.get(f"KEEPSTEP_{name}") for name in ("ATTEMPT", "GENERATION")]
+        name = _digest((mark, stable_words([self._folder.replace("/", "_").replace("=", "_")])))  # a date and a time may be two folders
+        self._file = Path(os.environ.get("KEEPSTEP_CHECKPOINT_DIR", ""), f".output-dirs-{name}.json")
+        with suppress(OSError, ValueError):
+            writer, paths = json.loads(self._file.read_text())
+            if writer != self._writer:  # else the job runs the same command twice
+                self.paths = [path for path in paths if path != self._folder]
+
+    def record(self) -> None:
+        draft = self._file.with_suffix(f".{os.environ.get('KEEPSTEP_RANK', 0)}")
+        try:
+            text = json.dumps([self._writer, [*self.paths, self._folder]])
+            write_whole(self._file, text.encode(), draft=draft)
+        except OSError as error:
+            print(f"keepstep: A restart needs the same output_dir, because KeepStep cannot write {self._file}: {error}", flush=True)
+
+
+def _missing_setting(args: Any, max_steps: int) -> str:
+    """Return the change that would make the Trainer save checkpoints from which it can resume. Empty if it does."""
+    if getattr(args, "save_only_model", False):
+        return "Set save_only_model=False"
+    if args.save_strategy == "no":
+        return 'Set save_strategy="steps"'
+    if args.save_strategy == "steps" and not 0 < args.save_steps < max_steps:
+        return f"Set save_steps to less than the {max_steps} steps of the training"
+    return ""
+
+
+def _digest(value: object) -> str:
+    return blake2b(ascii(value).encode(), digest_size=8).hexdigest()
+
+
+def _checkpoints(folder: Path) -> list[Path]:
+    """Return the checkpoints in an ``output_dir``, oldest first."""
+    by_step = {int(match[1]): path for path in folder.glob("checkpoint-*") if (match := _CHECKPOINT.fullmatch(path.name))}
+    return [by_step[step] for step in sorted(by_step)]
+
+
+def _gather(value: Any, ranks: int) -> list[Any]:
+    """Return the values of all ranks."""
+    if ranks == 1 or not dist.is_initialized():
+        return [value]
+    of_all = [value] * dist.get_world_size()
+    dist.all_gather_object(of_all, value)
+    return of_all
+
+
+@cache
+def _accept_numbered_cpus() -> None:
+    """With several ranks on CPUs, older Trainers load their optimizer to "cpu:0", which torch.load does not know."""
+    torch.serialization.register_package(_LAST_PRIORITY, lambda _: None, lambda data, device: data if device.startswith("cpu:") else None)
+
+
+def is_whole(folder: Path, rank: int, ranks: int) -> bool:
+    """Return whether the first rank and this one have finished a checkpoint, and no file in it is cut off."""
+    random_state = folder / (f"rng_state_{rank}.pth" if ranks > 1 else "rng_state.pth")  # each rank writes it after its other files
+    archives = [random_state, *folder.glob("optimizer.pt"), *folder.glob("scheduler.pt"), *folder.glob("pytorch_model*.bin")]
+    try:
+        json.loads((folder / _STATE_FILE).read_text())
+        return all(map(is_zipfile, archives)) and all(map(_has_all_tensors, folder.glob("*.safetensors")))
+    except (OSError, ValueError):
+        return False
+
+
+def _has_all_tensors(path: Path) -> bool:
+    with path.open("rb") as file:
+        return file_formats.is_whole(file, path.name) is not False
+
+
+def accept_own_output(initialize: Any, args: Any, /, *more: Any, **options: Any) -> None:
+    """Set ``overwrite_output_dir`` after a restart, if this job has found that folder empty and has left no checkpoint there.
+
+    Many scripts refuse a folder that has files but no checkpoint. This wraps ``TrainingArguments.__post_init__``."""
+    initialize(args, *more, **options)
+    saved = os.environ.get("KEEPSTEP_CHECKPOINT_DIR")
+    if not saved or getattr(args, "overwrite_output_dir", True):
+        return
+    folder = Path(args.output_dir).resolve()
+    if Path(saved).resolve().is_relative_to(folder):  # our record would be the file that the script refuses
+        return
+    record = Path(saved, f".was-empty-{_digest(str(args.output_dir))}")
+    if not any(folder.glob("*")):
+        record.touch()
+    elif is_restart() and record.exists() and not _checkpoints(folder):
+        args.overwrite_output_dir = True
+        print(f"keepstep: Only this job has written to {args.output_dir}, so the restart sets overwrite_output_dir", flush=True)

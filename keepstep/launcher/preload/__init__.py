@@ -1,0 +1,1 @@
+"""Decides which imports are safe before a fork, and makes them. Start at ``libraries``."""

@@ -1,0 +1,166 @@
+"""Preload the known libraries that a program imports on top of its framework, so that restarts do not import them again.
+
+Libraries read many variables while they are imported, such as HF_HOME. So we preload only those that the program imports before it changes
+its environment or its module path. We also watch each import, and leave a library to the ranks if a fork would get it wrong.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import random
+import sys
+import threading
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
+from importlib.util import find_spec
+from itertools import chain, groupby
+from pathlib import Path
+
+from keepstep.command.import_scan import IMPORTS, ImportScan
+from keepstep.command.program import Program
+from keepstep.frameworks.registry import BASES
+from keepstep.launcher.preload.cold_start import READ_LATER, own_folders, shadowed_module
+from keepstep.launcher.preload.side_effects import in_fork, recording_reads
+from keepstep.launcher.preload.started_device import started_device
+
+# The libraries that we may preload, by their framework's module.
+KNOWN = {row.module: row.preloadable for row in BASES.values() if row.module and row.preloadable}
+# Modules that a library imports only when it is used. DeepSpeed's optimizers call torch.compile, which imports for seconds.
+USED_LATER = {
+    "transformers.trainer": ("deepspeed", "keepstep.transformers"),
+    "deepspeed": ("torch._inductor.compile_fx", "torch._dynamo.repro.after_dynamo"),
+}
+# On CPUs, `deepspeed.initialize` first probes compilers for over a second. On GPUs it does not, and the probe would query the device.
+DEEPSPEED_PROBE = "deepspeed.ops.__compatible_ops__"
+PATCH_LATER_IMPORTS = {"unsloth", "comet_ml", "gevent", "eventlet"}
+# Scripts often set these first, and libraries hardly read them at import.
+HARMLESS = {*READ_LATER, "TOKENIZERS_PARALLELISM", "WANDB_PROJECT", "CUBLAS_WORKSPACE_CONFIG", "XLA_FLAGS"}
+# Prefixes of the variables that only ranks get.
+OF_RANKS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD", "NODE_RANK", "GROUP_", "ROLE_", "MASTER_", "TORCHELASTIC_", "KEEPSTEP_SHM")
+# Modules whose ``rank_zero_only.rank`` comes from a variable at import. We correct it in each rank.
+RANK_READERS = {
+    **dict.fromkeys(("lightning.fabric.utilities.rank_zero", "lightning_fabric.utilities.rank_zero"), "RANK"),
+    "torchmetrics.utilities.prints": "LOCAL_RANK",
+}
+# Reads that we cannot watch, by prefix: the framework's own import may load the first module, and the second scans all variables.
+SECRET_READERS = {"HF_ENDPOINT": "huggingface_hub.constants", "FSSPEC_": "fsspec.config"}
+# Generators that an import seeds from the system. They name cache files and runs, so no two processes may share their state.
+GENERATORS = {"datasets.fingerprint": "fingerprint_rng", "wandb.sdk.lib.runid": "_random", "sympy.core.random": "rng"}
+NOT_INHERITED = "which a fork cannot inherit"
+READS: dict[str, set[str]] = {}  # by preloaded name: the variables that its import has read in this process
+_SECRET = "{} reads the secret {} at import; if it holds no password, move it from `secrets` to `env`"
+
+
+class UnsafeImport(Exception):
+    """This process has imported a library that its forks must not inherit."""
+
+
+def libraries_of(program: Program, loaded: Collection[str], environment: Mapping[str, str], implied: Sequence[str] = ()) -> list[str]:
+    """Return the dotted names to preload, in the program's order.
+
+    ``loaded``: names of the launcher's modules. ``implied``: modules that the program's libraries import later."""
+    if not (known := {name for framework, names in KNOWN.items() if framework in loaded for name in names}):
+        return []
+    found: list[str] = []
+    late: list[str] = []
+    folders = own_folders(program, environment)
+    acts = list(ImportScan(folders).read_program(program))
+    if not acts and (file := _installed_module(program, known)):  # the module itself must not run here, so we take what it imports
+        found = [_library(program.argv[0])]
+        acts = list(ImportScan(folders).read_file(file))
+    for kind, name, value, _, _ in acts:
+        if kind in IMPORTS and name not in PATCH_LATER_IMPORTS:
+            if _library(str(value)) in known:
+                (late if kind == "late import" else found).append(str(value))
+        elif name not in HARMLESS and not (name in environment and (kind == "default" or environment[name] == value)):
+            return list(dict.fromkeys(found))
+    return list(dict.fromkeys([*found, *late, *(implied if found or late else ())]))  # else we have not read the code that trains
+
+
+def _installed_module(program: Program, known: Collection[str]) -> Path | None:
+    """Return the file that ``python -m`` runs, if it belongs to a known library."""
+    package, *rest = program.argv[0].split(".")
+    if program.kind != "module" or package not in known or not (spec := find_spec(package)):
+        return None
+    paths = (Path(folder, *rest) for folder in spec.submodule_search_locations or ())
+    return next((file for path in paths for file in (path / "__main__.py", path.with_suffix(".py")) if file.is_file()), None)
+
+
+def _library(name: str) -> str:
+    return ".".join(name.split(".")[: 2 if name.startswith("keepstep.") else 1])
+
+
+def preload_libraries(program: Program, names: Sequence[str], secrets: Collection[str], careful: bool) -> dict[str, str]:
+    """Import the result of ``libraries_of``. Return those that are left to the ranks, each with the reason. Raises UnsafeImport.
+
+    ``secrets``: names of the job's secrets. ``careful``: try each library in a fork first."""
+    left: dict[str, str] = {}
+    sys.argv = list(program.argv)  # torchtitan, for one, takes its arguments at import
+    for library, group in chain(groupby(names, _library), groupby(_used_later(), _library)):
+        if library in left or find_spec(library) is None:  # the program may not need it
+            continue
+        os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # otherwise torch.cuda.is_available() breaks CUDA in forks
+        load = partial(_load, list(group), own_folders(program, os.environ), secrets)
+        if careful and (reason := in_fork(load, "it crashes or hangs in the launcher")):
+            left[library] = reason
+        elif reason := load():
+            raise UnsafeImport(f"{library} cannot be preloaded: {reason}")
+    for module, name in GENERATORS.items():
+        if isinstance(generator := getattr(sys.modules.get(module), name, None), random.Random):
+            os.register_at_fork(after_in_child=generator.seed)
+    return left
+
+
+def _used_later() -> Iterator[str]:
+    """Yield what the loaded libraries need when they are used. Each import may add to that."""
+    for library, names in USED_LATER.items():
+        if library in sys.modules:
+            yield from names
+    if "deepspeed" in sys.modules and os.environ.get("DS_ACCELERATOR") == "cpu":
+        yield DEEPSPEED_PROBE
+
+
+def _load(names: list[str], folders: list[str], secrets: Collection[str]) -> str | None:
+    """Import the names. Return what forks would get wrong now, as part of a sentence; None if nothing."""
+    threads = threading.active_count()
+    read: list[tuple[str, set[str]]] = []
+    try:
+        for name in (_library(names[0]), *names):
+            with recording_reads() as found:
+                _import(name)
+            read += found.items()
+            READS.setdefault(name, set()).update(found)
+    except (Exception, SystemExit) as error:  # a fork would inherit the half-imported library
+        return f"it fails with {type(error).__name__} in the launcher"
+    if started := started_device() or (threading.active_count() > threads and "a thread"):
+        return f"it starts {started}, {NOT_INHERITED}"
+    for variable, modules in read:
+        if variable in secrets:
+            return _SECRET.format(min(modules), variable)
+        if variable.startswith(OF_RANKS) and variable not in os.environ and (readers := modules - RANK_READERS.keys()):
+            return f"{min(readers)} reads {variable} at import, which only ranks have"
+    return missed_secret(secrets) or shadowed_module(folders, sys.modules)
+
+
+def _import(name: str) -> None:
+    """Import a module or a name in one, if it exists. Many libraries load their parts on first use."""
+    parent, _, last = name.rpartition(".")
+    try:
+        __import__(parent, fromlist=[last]) if parent else importlib.import_module(name)
+    except ModuleNotFoundError as error:
+        if not f"{name}.".startswith(f"{error.name}."):  # else the program tries a name from another version
+            raise
+
+
+def missed_secret(names: Collection[str]) -> str | None:
+    """Return which loaded module would have read one of these secrets, as part of a sentence."""
+    loaded = {prefix: module for prefix, module in SECRET_READERS.items() if module in sys.modules}
+    return next((_SECRET.format(module, name) for name in names for prefix, module in loaded.items() if name.startswith(prefix)), None)
+
+
+def set_library_ranks() -> None:
+    """Give preloaded libraries the rank of this process."""
+    for module, variable in RANK_READERS.items():
+        if (decorator := getattr(sys.modules.get(module), "rank_zero_only", None)) is not None:
+            decorator.rank = int(os.environ.get(variable, "0"))

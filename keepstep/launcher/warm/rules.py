@@ -1,0 +1,111 @@
+"""Decide whether a job's launcher may be a fork of a warm launcher, and which warm launchers a node keeps. PURE."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from keepstep.accelerators.vendors import NO_GPUS
+from keepstep.launcher.preload.cold_start import READ_AT_IMPORT
+from keepstep.patches.patch import OPTIONAL_PATCHES_VARIABLE
+
+THREADS = "OMP_NUM_THREADS"
+# Prefixes of variables that the dynamic loader, the C library, Python or a native library may read while it loads.
+READ_EARLY = (
+    *("LD_", "MALLOC_", "GLIBC_", "LANG", "LC_", "TZ", "PYTHON", "OPENSSL_"),
+    *("CUDA_", "XLA_", "TPU_", "GRPC_", "GLOG_", "KINETO_", "GOTO_"),
+    *READ_AT_IMPORT,
+)
+# A fork applies the first two itself. A GPU runtime reads the others when it starts, which is never before a fork: see ``unusable``.
+MAY_DIFFER = (THREADS, "TMPDIR", *NO_GPUS)
+# Libraries read these in native code, in a subprocess or by a scan of all variables, so we do not see it.
+READ_BY_LIBRARIES = ("FSSPEC_", "ARROW_", "JE_", "MIMALLOC_", "RUST_", "RAYON_", "TRITON_", "PATH", "HOME", *NO_GPUS)
+JOB_MARKS = ("KEEPSTEP_GROUP", "KEEPSTEP_AGENT_PID")  # a process with these ends with its job
+BUDGET_SHARE, LEAST_BUDGET_BYTES = 0.1, 4 * 2**30  # of a machine's memory, for all warm launchers of a node
+STUCK_S = 600.0  # for an import
+QUIET_CPU_PERCENT = 50
+ROOMY_MEMORY_PERCENT, SHORT_MEMORY_PERCENT = 75, 90  # in use
+
+
+def refusal(job: Mapping[str, str], warm: Mapping[str, str], read: Collection[str] = ()) -> str | None:
+    """Return why a job cannot use a warm launcher that has imported without a job; None if it can. Never shows a value.
+
+    ``job``, ``warm``: the environments of the two launchers. ``read``: variables that the warm launcher saw its imports read."""
+    if job.get(OPTIONAL_PATCHES_VARIABLE) == "0":
+        return f"{OPTIONAL_PATCHES_VARIABLE} is 0, and warm launchers have applied these patches already"
+    different = sorted(name for name in {*job, *warm} if job.get(name) != warm.get(name) and name not in MAY_DIFFER)
+    if early := [name for name in different if name.startswith(READ_EARLY) or name in read]:
+        return f"{', '.join(early[:5])} must be set before the import; to start faster, move that from the job's `env` to the nodes"
+    threads = job.get(THREADS, "")
+    if not (threads.isascii() and threads.isdecimal() and len(threads) < 5 and int(threads) > 0):
+        return f"{THREADS} is not a single number from 1 to 9999"
+    if job.get("PYTHONPATH") and not all(folder.startswith("/") for folder in job["PYTHONPATH"].split(":")):
+        return "the node's PYTHONPATH has a relative or empty entry, which depends on the job's folder"
+    return None
+
+
+def differences(job: Mapping[str, str], first: Mapping[str, str], read: Collection[str], of_script: Collection[str]) -> list[str]:
+    """Return the variables that keep a job from using what was imported for the ``first`` job.
+
+    We do not see what native code or a subprocess reads. So only our own variables and the values of those ``of_script`` may differ.
+    GPUs and threads count too, because libraries remember them."""
+    different = {name for name, _ in job.items() ^ first.items()} - {"TMPDIR"}
+    explained = {name for name in different if name.startswith("KEEPSTEP_")} | (job.keys() & first.keys() & set(of_script))
+    unseen = (*READ_EARLY, *READ_BY_LIBRARIES, OPTIONAL_PATCHES_VARIABLE)
+    return sorted(name for name in different if name in read or name not in explained or name.startswith(unseen))
+
+
+def passed_as_arguments(job: Mapping[str, str], first: Mapping[str, str], command: Sequence[str], first_command: Sequence[str]) -> set[str]:
+    """Return the variables that change together with an argument, as LR does in a sweep with ``--lr $LR``."""
+    changed = [(old, new) for old, new in zip(first_command, command, strict=False) if old != new]
+    return {name for name in job.keys() & first.keys() for old, new in changed if old.replace(first[name], job[name]) == new}
+
+
+def import_environment(job: Mapping[str, str], tmp: str) -> dict[str, str]:
+    """Return the variables with which a warm launcher imports for a job, which it must outlive."""
+    return {name: value for name, value in job.items() if name not in JOB_MARKS} | {"TMPDIR": tmp}
+
+
+def unusable(framework: str, read: Collection[str]) -> str | None:
+    """Return why no job can use a warm launcher whose imports have ``read`` these variables; None if jobs can.
+
+    It sees all GPUs of its node, so a number of GPUs that it remembers would be wrong for a job."""
+    name = next((name for name in NO_GPUS if name in read), None)
+    return name and f"a plugin reads {name} while {framework} loads, and each job has other GPUs"
+
+
+@dataclass(frozen=True)
+class WarmState:
+    """A running warm launcher. ``used_at``: Unix time of its start or its last fork. ``importing_s``: 0 once it is ready."""
+
+    framework: str
+    used_at: float
+    resident_bytes: int
+    importing_s: float = 0.0
+    uid: int = 0
+
+
+def to_end(running: Sequence[WarmState], allowed: Collection[str], machine_bytes: int, memory_percent: float) -> list[WarmState]:
+    """Return the warm launchers that must end. Those that were used last stay, as far as they fit the budget.
+
+    The Unix user that takes the most memory gives way first, so no project can push out the others."""
+    if memory_percent >= SHORT_MEMORY_PERCENT:
+        return list(running)
+    room, ended = max(LEAST_BUDGET_BYTES, BUDGET_SHARE * machine_bytes), []
+    used = Counter[int]()
+    for one in running:
+        used[one.uid] += one.resident_bytes
+    for one in sorted(running, key=lambda one: (-used[one.uid], one.importing_s > 0, one.used_at), reverse=True):  # a job awaits an import
+        if one.framework not in allowed or one.importing_s > STUCK_S or one.resident_bytes > room:
+            ended.append(one)
+        else:
+            room -= one.resident_bytes
+    return ended
+
+
+def to_start(wanted: Sequence[str], ready: Mapping[str, bool], has_jobs: bool, cpu_percent: float, memory_percent: float) -> str | None:
+    """Return the framework to import before a job asks for it: one at a time, on an idle machine. ``ready``: by running launcher."""
+    if has_jobs or cpu_percent >= QUIET_CPU_PERCENT or memory_percent >= ROOMY_MEMORY_PERCENT or not all(ready.values()):
+        return None
+    return next((name for name in wanted if name not in ready), None)

@@ -1,0 +1,281 @@
+"""The warm launcher: it holds imports, and forks the launcher of each job that asks and fits. It belongs to no job.
+
+    warm launcher → reaper → the job's launcher → ranks
+
+- A base launcher imports only a framework. It forks before it reads a request, so it never holds anything of a job.
+- If the job has libraries, that fork imports them and stays as a warm launcher of the job's project. For a job that cannot use the base
+  launcher, a new interpreter does so.
+- Its forks do not need it. It can die, freeze or be replaced while they run.
+- If its import starts a device, or a base launcher's looks at the visible GPUs, it leaves the reason in its folder and exits.
+- The reaper does what an agent does for a launcher of its own: it collects the exit code and ends all orphans.
+
+On each connection, the agent sends StartLauncher. It gets LauncherRefused or LauncherForked, sends the launcher's socket, and at last gets
+LauncherExited. The socket comes late, so that an agent that has stopped waiting can give it to another launcher.
+A fork that stays answers LauncherImporting instead.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import gc
+import os
+import select
+import shutil
+import signal
+import socket
+import struct
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import NoReturn
+
+from keepstep.command.translation import BadCommand
+from keepstep.launcher.container import add_container_variables
+from keepstep.launcher.launcher import find_cold_reason, run_launcher, unsafe_preload, wanted_libraries
+from keepstep.launcher.preload.libraries import READS, UnsafeImport
+from keepstep.launcher.rank_process import reset_signals
+from keepstep.launcher.warm.imports import Refused, WarmImports, initial_environment
+from keepstep.launcher.warm.rules import import_environment, unusable
+from keepstep.protocol.messages import (
+    MESSAGE_BYTES,
+    LauncherConfig,
+    LauncherExited,
+    LauncherForked,
+    LauncherImporting,
+    LauncherRefused,
+    Message,
+    StartLauncher,
+    decode,
+    encode,
+)
+from keepstep.protocol.node_files import write_whole
+from keepstep.system.process_tree import adopt_orphans, end_orphans, os_state
+
+LOCK, SOCKET, LOG, LIBRARIES = "lock", "socket", "log", "libraries"  # in its folder
+RAYLETS = "raylets"  # beside its folder; has an empty file named after each raylet's pid
+CAREFUL = "careful"  # in its folder, if the next start must try each library first
+UNUSABLE = "unusable"  # in its folder, if no job can use it; holds the reason
+NODE_CHECK_S = 2.0  # only where the kernel or Python lacks pidfd_open
+PACKAGE_CHECK_S = 300.0  # and before each fork
+OUTDATED = "packages on the node have changed since its warm launcher imported them"
+
+
+@contextlib.contextmanager
+def socket_path(home: Path) -> Iterator[str]:
+    """Yield a short name of the socket in ``home``, because Unix socket paths end at 107 bytes."""
+    folder = os.open(home, os.O_PATH)
+    try:
+        yield f"/proc/self/fd/{folder}/{SOCKET}"
+    finally:
+        os.close(folder)
+
+
+def is_same_user(connection: socket.socket) -> bool:
+    _, uid, _ = struct.unpack("iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return bool(uid == os.geteuid())
+
+
+def framework_of(home: Path) -> str:
+    return home.name.partition("-")[0]
+
+
+def make_home(home: Path) -> None:
+    for name in ("", "work", "tmp"):
+        (home / name).mkdir(0o700, exist_ok=True)
+    os.utime(home)  # the time of its last use
+
+
+def main() -> None:
+    """Run a warm launcher. Its input is the LauncherConfig of the job whose variables and folder it has, or empty for a base launcher."""
+    home = Path(sys.argv[2])
+    framework, config = framework_of(home), sys.stdin.buffer.read()
+    with open(os.devnull) as nothing:
+        os.dup2(nothing.fileno(), 0)
+    by_site_hook = unsafe_preload(framework)  # the fork below would hide it
+    lock, in_use = _detach(home)
+    _give_up_if(by_site_hook, home)
+    with contextlib.suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("1000")  # when memory runs out, it goes before any rank
+    reset_signals()
+    gc.disable()
+    imports = WarmImports(framework)
+    _give_up_if(unsafe_preload(framework), home)
+    if config:
+        _add_libraries(home, imports, initial_environment(), decode(config, LauncherConfig))
+    else:
+        _give_up_if(unusable(framework, imports.read), home)
+    _run(home, imports, lock, in_use)
+
+
+def _run(home: Path, imports: WarmImports, lock: int, in_use: int) -> None:
+    imports.seal(str(home / "tmp"))
+    os.chdir(home / "work")
+    sys.stdout.flush()
+    gc.freeze()
+    agent, outdated = _serve(home, imports)
+    os.close(lock)  # this process now serves one job
+    with _refusing(agent):
+        request = decode(agent.recv(4 * MESSAGE_BYTES), StartLauncher)
+        request = replace(request, env=add_container_variables(request.env))
+        if outdated:
+            raise Refused(OUTDATED)
+        config = decode(Path(request.config).read_bytes(), LauncherConfig)
+        imports.accept_job(request.env, config)
+    if not (request.home and _has_libraries(config)):
+        return _fork_launcher(agent, imports, request, in_use)
+    os.close(in_use)
+    home = Path(request.home)
+    make_home(home)
+    lock, in_use = _detach(home, agent)
+    _redirect_output(home / LOG)
+    env = import_environment(request.env, str(home / "tmp"))
+    imports.enter(env, config.cwd)
+    imports.renew()
+    _add_libraries(home, imports, env, config)
+    return _run(home, imports, lock, in_use)
+
+
+def _has_libraries(config: LauncherConfig) -> bool:
+    with contextlib.suppress(BadCommand):  # the job's launcher reports it
+        return bool(wanted_libraries(config, sys.modules)) and find_cold_reason(config) is None
+    return False
+
+
+def _add_libraries(home: Path, imports: WarmImports, env: dict[str, str], config: LauncherConfig) -> None:
+    try:
+        imports.add_libraries(env, config, careful=(home / CAREFUL).exists())
+    except UnsafeImport:
+        (home / CAREFUL).touch()
+        os._exit(0)  # that undoes the import and frees the device
+    except Refused as reason:
+        _give_up_if(str(reason), home)
+    write_whole(home / LIBRARIES, " ".join(name for name in READS if "." not in name).encode())
+
+
+def _fork_launcher(agent: socket.socket, imports: WarmImports, request: StartLauncher, in_use: int) -> None:
+    """Become the job's reaper, and run its launcher in a fork."""
+    with _refusing(agent):
+        _redirect_output(Path(request.errors))
+        imports.show_marks(request.env)
+    adopt_orphans()
+    reaper = os.getpid()
+    if launcher := os.fork():
+        _reap(agent, launcher)
+    os.close(in_use)
+    os.setsid()
+    imports.renew()
+    with agent:
+        _send(agent, LauncherForked(os.getpid(), reaper))
+        _, fds, _, _ = socket.recv_fds(agent, 1, 1)
+    if not fds:
+        os._exit(0)
+    run_launcher(fds[0], Path(request.config), ready=imports.ready)
+
+
+def _give_up_if(reason: str | None, home: Path) -> None:
+    if reason is not None:
+        write_whole(home / UNUSABLE, reason.encode())
+        os._exit(0)
+
+
+def _detach(home: Path, agent: socket.socket | None = None) -> tuple[int, int]:
+    """Continue in an orphan that holds the lock. Once any process holds it, the first process tells ``agent`` and exits.
+
+    Returns the descriptors of that lock and of one that keeps the folder from being removed, which reapers inherit."""
+    wait_end, done_end = os.pipe()
+    if os.fork():
+        os.close(done_end)
+        os.read(wait_end, 1)
+        if agent is not None:
+            _send(agent, LauncherImporting())
+        os._exit(0)
+    if agent is not None:
+        agent.close()
+    in_use = os.open(home, os.O_RDONLY)
+    fcntl.flock(in_use, fcntl.LOCK_SH)
+    lock = os.open(home / LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+    try:
+        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # forks do not inherit this kind of lock
+    except OSError:
+        os._exit(0)
+    (home / SOCKET).unlink(missing_ok=True)
+    os.close(wait_end)
+    os.close(done_end)
+    return lock, in_use
+
+
+def _serve(home: Path, imports: WarmImports) -> tuple[socket.socket, bool]:
+    """Fork for each connection. Each fork returns with its connection and whether the imports are outdated.
+
+    A job's own code must run again for each launcher, so imports that hold some serve only once. Then this process takes the fork's place:
+    if it exited, a container would end the fork as an orphan."""
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        with socket_path(home) as path:
+            Path(f"{path}.new").unlink(missing_ok=True)
+            listener.bind(f"{path}.new")
+            listener.listen()
+            os.rename(f"{path}.new", path)  # its name says that we are ready
+        outdated = False
+        while not outdated and (home / SOCKET).exists() and (home / LOCK).exists():
+            asked = _wait_for_agent(home, listener)
+            outdated = imports.outdated()
+            if asked:
+                agent, _ = listener.accept()
+                if is_same_user(agent) and (imports.holds_job_files or os.fork() == 0):
+                    os.setsid()
+                    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+                    return agent, outdated
+                agent.close()
+    os._exit(0)
+
+
+def _wait_for_agent(home: Path, listener: socket.socket) -> bool:
+    """Return whether an agent has connected within PACKAGE_CHECK_S. Exit when the last of our nodes has ended."""
+    deadline = time.monotonic() + PACKAGE_CHECK_S
+    while (left_s := deadline - time.monotonic()) > 0:
+        pids = (int(file.name) for file in home.with_name(RAYLETS).glob("*"))
+        if (raylet := next((pid for pid in pids if os_state(pid) not in (None, "Z")), None)) is None:
+            shutil.rmtree(home, ignore_errors=True)
+            os._exit(0)
+        try:
+            watched = [os.pidfd_open(raylet)]
+        except (AttributeError, OSError):
+            watched, left_s = [], NODE_CHECK_S
+        readable = select.select([listener.fileno(), *watched], [], [], left_s)[0]
+        for descriptor in watched:
+            os.close(descriptor)
+        if listener.fileno() in readable:
+            return True
+    return False
+
+
+@contextlib.contextmanager
+def _refusing(agent: socket.socket) -> Iterator[None]:
+    """If the block fails, tell the agent why, and exit."""
+    try:
+        yield
+    except (Refused, OSError, ValueError) as error:
+        _send(agent, LauncherRefused(str(error) if isinstance(error, Refused) else f"the warm launcher cannot prepare a fork: {error}"))
+        os._exit(0)
+
+
+def _redirect_output(file: Path) -> None:
+    with open(file, "ab") as output:
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
+
+
+def _reap(agent: socket.socket, launcher: int) -> NoReturn:
+    _, status = os.waitpid(launcher, 0)
+    end_orphans(())
+    _send(agent, LauncherExited(os.waitstatus_to_exitcode(status)))
+    os._exit(0)
+
+
+def _send(agent: socket.socket, message: Message) -> None:
+    with contextlib.suppress(ConnectionError):
+        agent.send(encode(message))

@@ -1,1 +1,0 @@
-"""Finds the batch that training has reached, when something fetches batches early. Start reading at ``feed``."""

@@ -1,0 +1,110 @@
+"""Decides which of a rank's concurrent trainings gets snapshots. A rank has one saved state, so the others step down: its rivals.
+
+At first, the fastest process wins. After a restart, the one that has saved the state wins, however late it comes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from pathlib import Path
+
+from keepstep.protocol.rank_config import RankConfig
+from keepstep.rank.claim import claim_command, claim_unasked, holds_claim
+from keepstep.rank.stages.caller import find_caller, read_program
+from keepstep.rank.stages.sequence import read_pending_keys
+from keepstep.state.stage_keys import StageKey
+from keepstep.state.tree import StateError
+from keepstep.system.process_tree import descendants
+
+POLL_S = 0.1
+AMBIGUOUS = "A restart could not tell its checkpoints from those of another process with the same command"
+_RIVAL, _TWIN = "rival", "twin"  # kinds of marks. Twins are concurrent processes whose commands have the same key
+
+
+def claim_for_trainer(environment: RankConfig) -> bool:
+    """Claim the rank, or return False if this process is a rival. A process with a saved state waits for its turn."""
+    if environment.shm is None or holds_claim():
+        return True
+    key = find_caller().key
+    if not claim_command(environment, key.command):
+        _leave_mark(_TWIN, key.command)
+    if _wait_with_state(environment, key):
+        return True
+    is_reserved = bool(_read_pending(environment)) and (has_rivals() or _runs_beside_same_program())
+    if is_reserved or is_rival() or not claim_unasked(environment):
+        mark_rival()
+        return False
+    return True
+
+
+def _wait_with_state(environment: RankConfig, key: StageKey) -> bool:
+    """Claim the rank as soon as it is free. Return False if this process has no saved state."""
+    is_announced = False
+    while any(_is_own(key, saved) for saved in _read_pending(environment)):
+        if claim_unasked(environment):
+            return True
+        if not is_announced:
+            print("keepstep: This training has a saved state, so it waits for the other one of its rank", flush=True)
+            is_announced = True
+        time.sleep(POLL_S)
+    return False
+
+
+def _is_own(key: StageKey, saved: StageKey) -> bool:
+    return key.command == saved.command and (key.details == saved.details or not _has_mark(_TWIN, key.command))
+
+
+def _read_pending(environment: RankConfig) -> list[StageKey]:
+    if environment.place.world_size > 1:  # each rank would decide for itself
+        return []
+    try:
+        return read_pending_keys(environment)
+    except StateError:  # the restore reports it
+        return []
+
+
+def _runs_beside_same_program() -> bool:
+    """Whether the rank runs this program in another process too. Marks are missing in a retry, and after an early failure."""
+    own, below = os.getpid(), descendants(os.getpid())
+    others = (pid for pid in descendants(os.getsid(0)) if pid != own and pid not in below and own not in descendants(pid))
+    return read_program(own) in map(read_program, others)
+
+
+def mark_rival() -> None:
+    """Keep this command without snapshots for the rest of the job. It may have its own checkpoints from now on."""
+    _leave_mark(_RIVAL, find_caller().key.command)
+
+
+def has_rivals() -> bool:
+    return _has_mark(_RIVAL, "*")
+
+
+def is_rival() -> bool:
+    return not holds_claim() and has_rivals() and _has_mark(_RIVAL, find_caller().key.command)
+
+
+def has_twin() -> bool:
+    """Whether a restart could take another process's checkpoints for those of this one."""
+    return _has_mark(_TWIN, "*") and _has_mark(_TWIN, find_caller().key.command)
+
+
+def find_records() -> Path | None:
+    """Return the folder in which trainings without snapshots leave word for later starts of this job. None outside of a job."""
+    root = os.environ.get("KEEPSTEP_CHECKPOINT_DIR") or os.environ.get("KEEPSTEP_SHM")
+    return Path(root, f".stepped-down-{os.environ.get('KEEPSTEP_JOB_ID', '')}") if root else None
+
+
+def _leave_mark(kind: str, command: str) -> None:
+    if folder := find_records():
+        with contextlib.suppress(OSError):  # a restart still looks for running rivals
+            folder.mkdir(exist_ok=True)
+            (folder / f"{kind}-{command}").touch()
+
+
+def _has_mark(kind: str, command: str) -> bool:
+    with contextlib.suppress(OSError):
+        if folder := find_records():
+            return any(folder.glob(f"{kind}-{command}"))
+    return False

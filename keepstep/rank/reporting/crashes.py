@@ -1,0 +1,31 @@
+"""Tells a crash of KeepStep's own code from the errors that it raises on purpose, or that only pass through it."""
+
+from __future__ import annotations
+
+import os
+import re
+import traceback
+
+from keepstep.patches.patch import PatchMismatch
+
+_PACKAGE = os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep
+# Native code has no frames. So the errors of GPUs, peers, disks and memory seem to arise in whatever line has called it.
+_PROGRAMMING_ERRORS = (
+    ArithmeticError, AssertionError, AttributeError, ImportError, LookupError, NameError, NotImplementedError, TypeError, ValueError,
+)  # fmt: skip
+_FORWARDED_ARGUMENTS = re.compile(r"(\(|, )\*args\b")
+_PROXY_METHODS = ("__getattr__", "__getitem__", "__len__")
+
+
+def is_crash(error: BaseException) -> bool:
+    """Return whether a line of KeepStep has failed by itself. In doubt, an error is not ours."""
+    if isinstance(error, PatchMismatch):  # its caller should have stepped down
+        return True
+    frames = traceback.extract_tb(error.__traceback__)
+    if not frames or not frames[-1].filename.startswith(_PACKAGE) or not isinstance(error, _PROGRAMMING_ERRORS):
+        return False
+    line = frames[-1].line or ""
+    is_on_purpose = line.startswith("raise")
+    is_forwarded = frames[-1].name in _PROXY_METHODS or _FORWARDED_ARGUMENTS.search(line) is not None
+    is_not_installed = isinstance(error, ModuleNotFoundError) and "." not in (error.name or "")
+    return not (is_on_purpose or is_forwarded or is_not_installed)

@@ -1,0 +1,109 @@
+"""Passes the exception that ended a rank to its agent, as text in shared memory.
+
+It is never a pickled object, because the reader may not have its class.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import traceback
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from keepstep.accelerators.faults import find_fault
+from keepstep.common.validation.secret_masking import Mask
+from keepstep.frameworks.gpu_presence import GpusMissing, node_problem
+from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_whole
+from keepstep.protocol.report import ErrorReport
+from keepstep.protocol.status_page import StatusPage
+from keepstep.rank.reporting.crashes import is_crash
+
+TRACEBACK_BYTES = 16_384
+MESSAGE_CHARACTERS = 4096
+CHILD_FAILED = ("CalledProcessError", "ChildFailedError")  # these only repeat that a subprocess has failed
+
+
+def write_error(path: Path, report_error: ErrorReport) -> None:
+    """Write the report atomically. Raises OSError."""
+    write_whole(path, json.dumps(asdict(report_error)).encode())
+
+
+def report_error(error: BaseException, facts: str, environment: Mapping[str, str]) -> None:
+    """Report the exception that ended a rank to its agent. ``facts`` is JSON with the rank's ``shm``, ``rank`` and ``cwd``. Its lists
+    ``secret`` and ``doubtful`` name the variables in ``environment`` whose values are masked."""
+    known = json.loads(facts)
+    mask = Mask(*([environment[name] for name in known[kind]] for kind in ("secret", "doubtful")))
+    files = NodeFiles(Path(known["shm"]))
+    with contextlib.suppress(OSError, ValueError):  # the folder is gone; the agent still sees the exit code
+        board = StatusPage.open(files.status_page(known["rank"]))
+        status = board.read()
+        if status.failed_at is not None:  # keep the first error of a rank
+            return
+        handled = error.__context__ if isinstance(error, SystemExit) else None
+        report = describe(handled or error, known["cwd"], mask)
+        if handled is not None and find_fault(report.message) is None:  # only a GPU's error says more than the script's exit code
+            return
+        # Frameworks have many words for a missing GPU, and most sound like the user's mistake.
+        if status.first_step_at is None and not isinstance(error, GpusMissing) and (problem := node_problem()):
+            report = replace(report, message=f"{problem}\n{report.message}", is_internal=False)
+        earlier = read_error(files.error(known["rank"]))
+        if earlier is not None and earlier.is_internal and report.type.endswith(CHILD_FAILED):
+            report = earlier
+        write_error(files.error(known["rank"]), report)
+        board.failed()
+
+
+def read_error(path: Path) -> ErrorReport | None:
+    """Return None if there is no readable report."""
+    try:
+        report: ErrorReport = read_rank_json(path, ErrorReport)
+    except (OSError, ValueError):
+        return None
+    return report
+
+
+def describe(error: BaseException, cwd: str, mask: Mask) -> ErrorReport:
+    """Describe an exception. Secrets are masked before the text is cut, because a part of a secret would not be recognized."""
+    try:
+        text = "".join(traceback.format_exception(error))
+    except Exception:  # the user's __str__ or __cause__ may raise
+        text = f"{type(error).__qualname__} (its message cannot be shown)\n" + "".join(traceback.format_tb(error.__traceback__))
+    try:
+        message = str(error)
+    except Exception:
+        message = "(no message: __str__ raised an error)"
+    kind = type(error)
+    name = kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
+    is_internal = is_crash(error)
+    place = _place(error, None if is_internal else cwd)
+    return ErrorReport(name, mask.text(message)[:MESSAGE_CHARACTERS], mask.text(text)[-TRACEBACK_BYTES:], place, is_internal=is_internal)
+
+
+def describe_crash(error: BaseException) -> ErrorReport:
+    """Describe an exception of KeepStep's own code where secrets are unknown. The agent masks only whole ones, so no message is cut."""
+    name = type(error).__name__
+    message = str(error) if len(str(error)) <= MESSAGE_CHARACTERS else "(its message is too long)"
+    frames = "".join(traceback.format_tb(error.__traceback__))[MESSAGE_CHARACTERS - TRACEBACK_BYTES :]
+    text = f"Traceback (most recent call last):\n{frames}{name}: {message}\n"
+    return ErrorReport(name, message, text, _place(error, None), is_internal=not isinstance(error, OSError | MemoryError))
+
+
+def report_crash(error: BaseException) -> None:
+    """Leave a crash of any process of this rank for the agent. It counts only if the rank fails."""
+    with contextlib.suppress(KeyError, OSError):  # outside of a job, or its files are gone
+        write_error(NodeFiles(Path(os.environ["KEEPSTEP_SHM"])).error(int(os.environ["KEEPSTEP_RANK"])), describe_crash(error))
+
+
+def _place(error: BaseException, cwd: str | None) -> str:
+    """Return the innermost frame of the user's code, or else the innermost frame."""
+    if isinstance(error, SyntaxError) and error.filename:
+        return f"{os.path.basename(error.filename)}:{error.lineno}"
+    frames = traceback.extract_tb(error.__traceback__)
+    own = [f for f in frames if cwd and os.path.join(cwd, f.filename).startswith(cwd) and "site-packages" not in f.filename]
+    if not frames:
+        return "before the first line"
+    frame = (own or frames)[-1]
+    return f"{os.path.basename(frame.filename)}:{frame.lineno} in {frame.name}"

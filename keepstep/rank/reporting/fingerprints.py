@@ -1,0 +1,206 @@
+"""Fingerprints of a rank's state after a step, and the log lines that carry them to ``keepstep study resume``. PURE.
+
+Values whose paths differ only in numbers share one fingerprint, such as ``optimizer/state/*/exp_avg``. So a larger model needs no more
+fingerprints. Each has a hash, which shows whether two states differ, and a count sketch, which shows by how much (Charikar et al., 2002).
+"""
+
+from __future__ import annotations
+
+import array
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+import numpy as np
+import xxhash
+
+from keepstep.compat import StrEnum
+from keepstep.protocol.status_page import MAX_STEP
+from keepstep.state.tree import Packed, is_array, is_torch
+from keepstep.verification.comparison import LARGEST
+
+MARK = "keepstep-fingerprints "
+LINE_BYTES = 4000  # a pipe takes up to 4096 bytes at once, so no other output gets in between
+BUCKETS = 16  # numbers in a sketch; distances between sketches are off by about 20 %
+CHUNK = 1 << 16  # elements
+MAX_PATHS = 200  # per part; further values share one fingerprint
+MAX_FINGERPRINTS = 2_000_000  # of a trial; 64 ranks with 60 paths write 384,000 in 100 steps
+LONGEST_LINE = 4 * LINE_BYTES  # that is read; a single long path can exceed LINE_BYTES
+_VARIABLE = re.compile(r"[0-9]+|\{.*\}")  # in keys: numbers, and the settings by which Lightning names a callback
+
+
+class Kind(StrEnum):
+    ARRAY = "array"  # of floats
+    NUMBER = "number"  # a single float
+    METRIC = "metric"
+    DISCRETE = "discrete"  # integers, text and random state, which have no meaningful distance
+
+
+class Entry(NamedTuple):
+    """``path`` starts with the name of a part, or with "metrics", "random" or "attached"."""
+
+    path: str
+    kind: Kind
+
+
+class Fingerprint(NamedTuple):
+    """``sketch`` is empty for DISCRETE. ``value``: as text, if there is only one."""
+
+    digest: str
+    sketch: Sequence[float]
+    value: str | None
+
+
+State = dict[Entry, Fingerprint]
+
+
+class TooManyFingerprints(Exception):
+    """A trial logged more than a study compares."""
+
+
+def fingerprints(trees: Iterable[tuple[str, Any]], metrics: Mapping[str, float], folders: Sequence[str]) -> State:
+    """Return the fingerprints of named trees and of metrics. Of a text that contains one of ``folders``, only the file name counts."""
+    sums: dict[Entry, _Sum] = {}
+    for name, tree in trees:
+        first = len(sums)
+        for path, leaf in _leaves(tree, name, folders):
+            entry = Entry(path, _kind(leaf))
+            if name == "random":
+                entry = Entry("/".join(path.split("/")[:2]), Kind.DISCRETE)
+            elif entry not in sums and len(sums) - first >= MAX_PATHS:
+                entry = Entry(f"{name}/*", entry.kind)
+            (sums.get(entry) or sums.setdefault(entry, _Sum(entry.kind))).add(leaf)
+    for name, value in metrics.items():
+        sums.setdefault(Entry(f"metrics/{name}", Kind.METRIC), _Sum(Kind.METRIC)).add(value)
+    return {entry: total.result() for entry, total in sums.items()}
+
+
+def _leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple[str, Any]]:
+    """Yield scalars and arrays with their paths, in an order that does not depend on that of the keys."""
+    node = node.unpack() if type(node) is Packed else node
+    if isinstance(node, Mapping):
+        for key, item in sorted(((_portable(str(key), folders), item) for key, item in node.items()), key=lambda pair: pair[0]):
+            yield from _leaves(item, f"{path}/{_VARIABLE.sub('*', key)[:200]}", folders)
+    elif isinstance(node, list | tuple):
+        for item in node:
+            yield from _leaves(item, f"{path}/*", folders)
+    elif isinstance(node, str) and (records := _json_lines(node)):  # such as a trainer's log history, with its times
+        yield from _leaves(records, path, folders)
+    else:
+        yield path, _portable(node, folders) if isinstance(node, str) else node
+
+
+def _portable(text: str, folders: Sequence[str]) -> str:
+    return text.rpartition("/")[2] if any(folder in text for folder in folders) and "/" in text else text
+
+
+def _json_lines(text: str) -> list[Any]:
+    try:
+        return [json.loads(line) for line in text.splitlines()] if text.startswith("{") else []
+    except ValueError:
+        return []
+
+
+def _kind(leaf: Any) -> Kind:
+    if not is_array(leaf, type(leaf)):
+        return Kind.NUMBER if isinstance(leaf, float) else Kind.DISCRETE
+    if "float" not in str(leaf.dtype) and "complex" not in str(leaf.dtype):
+        return Kind.DISCRETE
+    return Kind.NUMBER if all(length == 1 for length in leaf.shape) else Kind.ARRAY
+
+
+class _Sum:
+    """Adds up values to one fingerprint."""
+
+    def __init__(self, kind: Kind) -> None:
+        self._kind, self._hash, self._sketch = kind, xxhash.xxh3_64(), np.zeros(0 if kind is Kind.DISCRETE else BUCKETS)
+        self._count = 0  # of the numbers in the sketch
+        self._values: set[str | None] = set()
+
+    def add(self, leaf: Any) -> None:
+        if is_array(leaf, type(leaf)) and any(length != 1 for length in leaf.shape):
+            self._values.add(None)
+            for chunk in _chunks(leaf):
+                self._hash.update(chunk.view(np.uint8))
+                self._add_to_sketch(chunk)
+            return
+        value = leaf.item() if is_array(leaf, type(leaf)) else leaf
+        self._hash.update(f"{value!a} ".encode())
+        self._values.add(ascii(value)[:80])
+        if self._kind is not Kind.DISCRETE:
+            self._add_to_sketch(np.array([value]))
+
+    def _add_to_sketch(self, chunk: Any) -> None:
+        if self._kind is Kind.DISCRETE:
+            return
+        with np.errstate(all="ignore"):  # the script may have turned warnings into errors
+            values = np.nan_to_num((chunk.real + chunk.imag if chunk.dtype.kind == "c" else chunk).astype(np.float64), nan=LARGEST)
+        start = self._count % CHUNK
+        signs, buckets = (table[start : start + len(values)] for table in _tables())
+        self._sketch += np.bincount(buckets, values.clip(-LARGEST, LARGEST) * signs, BUCKETS)
+        self._count += len(values)
+
+    def result(self) -> Fingerprint:
+        sketch = array.array("d", [float(f"{number:.10g}") for number in self._sketch[: self._count]])
+        return Fingerprint(self._hash.hexdigest(), sketch, next(iter(self._values)) if len(self._values) == 1 else None)
+
+
+def _chunks(array: Any) -> Iterator[Any]:
+    """Yield the elements as contiguous NumPy arrays of at most CHUNK, without loss."""
+    if is_torch(array):
+        array = array.detach().cpu()
+        array = (array.float() if array.is_floating_point() and array.element_size() < 4 else array).numpy()  # NumPy has no bfloat16
+    flat = np.ascontiguousarray(array).reshape(-1)
+    for start in range(0, len(flat), CHUNK):
+        yield flat[start : start + CHUNK]
+
+
+@cache
+def _tables() -> tuple[Any, Any]:
+    """Return a sign and a bucket for each position. They come from a generator of their own, which leaves the script's alone."""
+    return np.random.RandomState(0).randint(2, size=2 * CHUNK) * 2.0 - 1, np.arange(2 * CHUNK) % BUCKETS
+
+
+def to_lines(step: int, state: State) -> Iterator[str]:
+    """Yield log lines of at most LINE_BYTES. Each has the step, the number of entries in all lines, and some of the entries."""
+    batches: list[list[str]] = [[]]
+    for entry, fingerprint in state.items():
+        text = json.dumps([*entry, *fingerprint], separators=(",", ":"), default=list)
+        if sum(len(each) + 1 for each in (*batches[-1], text)) > LINE_BYTES - 100:
+            batches.append([])
+        batches[-1].append(text)
+    for batch in batches:
+        yield f"{MARK}[{step},{len(state)},[{','.join(batch)}]]\n"
+
+
+def from_log(log: str, limit: int = MAX_FINGERPRINTS) -> dict[int, State]:
+    """Return the states in the log of one rank and generation, by step. Leave out steps whose lines are damaged or missing.
+
+    Raises TooManyFingerprints if it has more than ``limit`` of them, or of their lines."""
+    if log.count(MARK) > limit:
+        raise TooManyFingerprints
+    states: dict[int, State] = {}
+    sizes: dict[int, int] = {}
+    decoder = json.JSONDecoder()
+    for text in log.split(MARK)[1:]:
+        try:
+            (step, size, rows), _ = decoder.raw_decode(text[:LONGEST_LINE])
+            state = dict(_read_row(*row) for row in rows)
+        except (ValueError, TypeError, OverflowError, RecursionError):
+            continue
+        limit -= len(state)
+        if limit < 0:
+            raise TooManyFingerprints
+        if type(step) is int and type(size) is int and 0 <= step <= MAX_STEP:
+            states.setdefault(step, {}).update(state)
+            sizes[step] = size
+    return {step: states[step] for step, size in sizes.items() if len(states[step]) == size}
+
+
+def _read_row(path: Any, kind: Any, digest: Any, sketch: Any, value: Any) -> tuple[Entry, Fingerprint]:
+    """Check the types, because the script can write anything into its log."""
+    if not (isinstance(path, str) and isinstance(digest, str) and isinstance(value, str | None) and len(sketch) <= BUCKETS):
+        raise ValueError("not a fingerprint")
+    return Entry(path, Kind(kind)), Fingerprint(digest, array.array("d", sketch), value)

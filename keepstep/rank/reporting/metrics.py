@@ -1,0 +1,114 @@
+"""Publishes metrics on the status page, and since when any were NaN or infinite, because a reader does not see every step.
+
+A value on an accelerator arrives later than its step. Steps are published in order, each under its own number and time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from keepstep.frameworks.base import DeviceQueue, LateValue
+from keepstep.protocol.status_page import StatusPage, metrics_fit, unix_time
+from keepstep.rank.reporting.metric_buffer import MetricBuffer
+
+PERSISTENT = 3  # consecutive reports with a non-finite metric
+LONGEST_FLOAT = -sys.float_info.min  # as text
+SALVAGE_S = 0.1  # how long a failed script's last metrics may delay its exit
+
+Values = Mapping[str, float | LateValue]
+
+
+class Metrics:
+    """``nonfinite_since`` is the first step of the current series of non-finite reports, once there are PERSISTENT of them; else 0.
+
+    It covers all steps only after ``settle``."""
+
+    def __init__(self, board: StatusPage, history: MetricBuffer | None, queue: DeviceQueue | None = None) -> None:
+        self._board, self._history, self._queue = board, history, queue
+        self._pending: deque[tuple[int, float, Values]] = deque()  # step, Unix time, values
+        self._lock = threading.RLock()  # any thread may enter a phase
+        self._first_nonfinite: dict[str, int] = {}  # metric -> first non-finite step of this generation
+        self._nonfinite_steps: tuple[int, ...] = ()  # steps of the first reports of the current non-finite series
+        self.nonfinite_since = 0
+
+    def publish(self, step: int, values: Mapping[str, Any]) -> None:
+        """Publish the metrics of a step, now or once they arrive. Raises ValueError for a value that is not a number, or for too many."""
+        if self._queue is None:
+            self._write(
+                step, unix_time(), {name: value if type(value) is float else _number(name, value) for name, value in values.items()}
+            )
+            return
+        metrics = {name: self._queue.read_later(value) or _number(name, value) for name, value in values.items()}
+        with self._lock:
+            self._pending.append((step, unix_time(), metrics))
+            self.publish_arrived()
+        if self._pending and not metrics_fit(dict.fromkeys(metrics, LONGEST_FLOAT), self._first_nonfinite | dict.fromkeys(metrics, step)):
+            self.settle()  # so that an error comes from the call that caused it
+
+    def settle(self) -> None:
+        """Wait for the values of all steps, and publish them."""
+        with self._lock:
+            for _, _, metrics in reversed(self._pending):  # once the newest has arrived, the others usually have too
+                for value in _on_their_way(metrics):
+                    value.wait()
+            self.publish_arrived()
+
+    def settle_until(self, step: int) -> None:
+        """Like ``settle`` for the steps up to ``step``. The thread that trains can publish meanwhile."""
+        with self._lock:
+            pending = [metrics for at, _, metrics in self._pending if at <= step]
+        for metrics in reversed(pending):
+            for value in _on_their_way(metrics):
+                value.wait()
+        self.publish_arrived()
+
+    def salvage(self) -> None:
+        """Publish what arrives within SALVAGE_S. After a failure, the device may be broken or stuck in a collective."""
+        deadline = time.monotonic() + SALVAGE_S
+        with contextlib.suppress(RuntimeError):
+            self.publish_arrived()
+            while self._pending and time.monotonic() < deadline:
+                time.sleep(0.001)
+                self.publish_arrived()
+
+    def publish_arrived(self) -> None:
+        """Publish the steps whose values have all arrived. It never waits for the device."""
+        with self._lock:
+            while self._pending and not any(_on_their_way(self._pending[0][2])):
+                step, at, metrics = self._pending.popleft()
+                self._write(step, at, {name: float(value) for name, value in metrics.items()})
+
+    def _write(self, step: int, at: float, metrics: dict[str, float]) -> None:
+        if self._history:
+            self._history.append(step, at, metrics)
+        if not metrics:
+            return
+        bad = [name for name, value in metrics.items() if not math.isfinite(value)]
+        for name in bad:
+            self._first_nonfinite.setdefault(name, step)
+        self._nonfinite_steps = (*self._nonfinite_steps, step) if bad else ()
+        self.nonfinite_since = self._nonfinite_steps[0] if len(self._nonfinite_steps) >= PERSISTENT else 0
+        self._nonfinite_steps = self._nonfinite_steps[:PERSISTENT]
+        self._board.metrics(metrics, self._first_nonfinite, self.nonfinite_since)
+
+
+def _on_their_way(metrics: Values) -> Iterator[LateValue]:
+    """Yield the values that have not arrived, newest first."""
+    return (value for value in reversed([*metrics.values()]) if not isinstance(value, float) and not value.has_arrived())
+
+
+def _number(name: str, value: Any) -> float:
+    try:
+        # float("1") would accept text. For a longer tensor, torch raises the same type of error as for a broken GPU.
+        if isinstance(value, str | bytes) or (hasattr(value, "numel") and value.numel() != 1):
+            raise TypeError(value)
+        return float(value.item() if hasattr(value, "item") else value)
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"run.step: metric {name!r} is a {type(value).__qualname__}. Pass a number or a one-element tensor") from error

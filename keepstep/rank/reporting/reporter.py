@@ -1,0 +1,122 @@
+"""Shows the agent and the user what a rank is doing: its phase, steps, metrics and warnings."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from keepstep.common.progress import PROGRESS
+from keepstep.common.stopwatch import COMMUNICATION, STOPWATCH
+from keepstep.frameworks.base import Adapter, DeviceQueue
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.notes import leave_note
+from keepstep.protocol.rank_config import RankConfig
+from keepstep.protocol.report import RankPhase
+from keepstep.protocol.status_page import StatusPage, unix_time
+from keepstep.rank.reporting.metric_buffer import MetricBuffer
+from keepstep.rank.reporting.metrics import Metrics
+from keepstep.rank.reporting.tracing import Tracer
+from keepstep.reasons import EventReason
+
+
+class Reporter:
+    """``board``, ``metrics`` and ``tracer`` are None outside a job."""
+
+    def __init__(self, environment: RankConfig) -> None:
+        self._environment = environment
+        self.board = StatusPage.open(NodeFiles(environment.shm).status_page(environment.place.rank)) if environment.shm else None
+        self.earlier = self.board.read() if self.board else None  # an earlier process of this rank may have run a stage
+        self.metrics: Metrics | None = None
+        self.tracer: Tracer | None = None
+        self.queue: DeviceQueue | None = None
+        self.current_phase = RankPhase.START
+        self._step_times = STOPWATCH.finish_step
+        self._phases_s = 0.0  # time in announced phases since the last step
+        self._reported_restore = bool(self.earlier and self.earlier.restored_at)
+        self._warned: set[tuple[EventReason, str]] = set()
+
+    def begin(self, framework: Adapter, job_steps: int, parts: Callable[[], dict[str, Any]]) -> None:
+        """Start measuring, and show the agent that this process reports steps. ``parts`` returns those of the current stage."""
+        shm, place = self._environment.shm, self._environment.place
+        if self.board and shm:
+            warn = partial(self.warn, EventReason.RECORD_INCOMPLETE)
+            has_curves = place.rank in (0, place.world_size - 1)  # in a pipeline, the last rank has the loss
+            history = MetricBuffer(shm, place.generation, warn, job_steps > 0, place.rank > 0) if has_curves else None
+            self.queue = framework.queue
+            self.metrics = Metrics(self.board, history, self.queue)
+            self.tracer = Tracer(framework, self.board, NodeFiles(shm).trace(place.rank))
+            if self._environment.trial:
+                from keepstep.rank.reporting.trial_tracer import TrialTracer  # other jobs never load it
+
+                self.tracer = tracer = TrialTracer(framework, self.board, self._environment, parts, job_steps)
+                self._step_times = tracer.step_times
+        STOPWATCH.reset(self.earlier.times if self.earlier else None)
+        PROGRESS.attach(self.board)
+        if self.board:
+            self.board.attach()
+            if self.earlier and self.earlier.phase is RankPhase.DONE:
+                self.board.phase(RankPhase.START)
+
+    def first_step(self, framework: Adapter) -> None:
+        """Note that a rank that trains alone on one device waits for no other."""
+        is_alone = self._environment.place.world_size == 1 and self._environment.role is None
+        if is_alone and not framework.communicates():
+            STOPWATCH.add(COMMUNICATION, 0.0)
+
+    def restored(self, elastic: bool) -> None:
+        """Show the agent that this rank no longer needs the state that it resumed from."""
+        if self.board and not self._reported_restore:
+            self.board.restored(self._environment.restore.step if self._environment.restore else 0)
+        if self.board:
+            self.board.allow_resize(elastic)
+        self._reported_restore = True
+
+    def step_finished(self, job_steps: int, metrics: dict[str, Any] | None) -> None:
+        """Publish a step. Call it only if there is a ``board``. Raises ValueError for a metric that is not a number."""
+        assert self.board is not None
+        if self.current_phase is not RankPhase.STEP:
+            self.set_phase(RankPhase.STEP)
+        if self.metrics and metrics is not None:
+            self.metrics.publish(job_steps, metrics)
+        elif self.metrics and self.queue:
+            self.metrics.publish_arrived()
+        self.board.times(job_steps, self._step_times())
+        self.board.finish_step(job_steps, unix_time(), self._phases_s)
+        self._phases_s = 0.0
+
+    def settle_metrics(self) -> None:
+        """Wait for the metrics that are still on the device, and publish them."""
+        if self.board and self.metrics:  # a fork has no board
+            self.metrics.settle()
+
+    @contextlib.contextmanager
+    def phase(self, name: str) -> Iterator[None]:
+        self.settle_metrics()  # the next step may be hours away
+        before, begun = self.current_phase, time.perf_counter()
+        self.set_phase(RankPhase(name))
+        try:
+            yield
+        finally:
+            self._phases_s += time.perf_counter() - begun
+            self.set_phase(before)
+
+    def set_phase(self, phase: RankPhase) -> None:
+        if self.tracer:
+            self.tracer.stop()  # the trace of a long evaluation could fill the memory
+        self.current_phase = phase
+        STOPWATCH.phase(phase)
+        if self.board:
+            self.board.phase(phase)
+
+    def warn(self, reason: EventReason, key: str, text: str) -> None:
+        """Print ``text`` and add it to the job's events, once for each ``key``."""
+        if (reason, key) in self._warned:
+            return
+        self._warned.add((reason, key))
+        if self._environment.shm:
+            leave_note(self._environment.shm, self._environment.place.rank, reason, key, text)
+        print(f"keepstep: {text}", file=sys.stderr, flush=True)

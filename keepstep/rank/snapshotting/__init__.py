@@ -1,0 +1,1 @@
+"""Decides when a rank takes a snapshot, and checks its state. Start at ``snapshots``."""

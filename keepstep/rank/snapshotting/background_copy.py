@@ -1,0 +1,171 @@
+"""Decides whether a snapshot is copied during the next step, and makes the script's changes wait for that copy.
+
+The first copies are on probation: all values are summed in ``run.step``, and again before the next update. That finds a script that
+regularly changes them in between, however fast the copy was. Once we have seen a change, all copies block.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from typing import Any
+
+from keepstep.common.stopwatch import CHECKPOINT, STOPWATCH
+from keepstep.frameworks.base import Adapter
+from keepstep.protocol.rank_config import background_bytes
+from keepstep.reasons import COPIES_BLOCK
+from keepstep.snapshot.async_copy.copy_thread import CopyThread, Flight
+from keepstep.snapshot.async_copy.mutation_guard import Owned, Split, Steady
+from keepstep.snapshot.writing.draft import Draft
+
+PROBATION = 2  # updates
+PATIENCE_S = 1.0  # for a device, after the script has failed
+CHANGED = (
+    "Your script changed {path} after run.step of step {step}, outside of an optimizer's step. No wrong snapshot was kept. "
+    f"{COPIES_BLOCK}. To avoid that, make such changes between optimizer.step and run.step"
+)
+FAILED = "The snapshot of step {step} could not be copied in the background ({error}). " + COPIES_BLOCK
+
+
+class Background:
+    """The ``Gate`` of one stage. ``is_large``: its state is worth a copy in the background. ``problem`` says why copies block anyway."""
+
+    def __init__(self, framework: Adapter) -> None:
+        self._framework = framework
+        self._threshold = background_bytes()
+        self.is_large = False
+        self.problem: str | None = None
+        self.flight: Flight | None = None
+        self.is_typical = False  # the newest flight costs what later ones will
+        self._thread: CopyThread | None = None
+        self._probation = PROBATION
+        self._on_probation: tuple[int, Steady] | None = None  # with its step
+        self._split: Split | None = None  # of the newest flight
+        self._blocks_once = False
+        self._sized_for: int | None = None  # the writer's ``shape_changes`` when the state was too small
+        self._devices: set[Any] = set()
+        self._streams: set[Any] = set()  # that have changed the tensors since the last flight
+        self._holds: deque[tuple[Any, Any]] = deque(maxlen=64)  # events around the waits of streams
+        self._hooks: ExitStack | None = None
+        self._process, self._lock = os.getpid(), threading.RLock()  # a signal handler may use ``.data``
+        self.before_change = STOPWATCH.timed(CHECKPOINT, self._before_change)
+
+    def steady(self, parts: dict[str, Any], shape_changes: int) -> Owned | None:
+        """Return the tensors that a thread may copy; None if this snapshot must block. Call it after ``land``."""
+        if os.getpid() != self._process:  # a fork has neither the thread nor the gate
+            return None
+        self._examine(counts=False)
+        if self._threshold is None or self.problem or self._sized_for == shape_changes:
+            return None
+        owned = self._framework.steady(parts)
+        self.is_large = self.is_large or (owned is not None and sum(tensor.nbytes for tensor in owned.tensors) >= self._threshold)
+        self._sized_for = None if self.is_large else shape_changes
+        blocks, self._blocks_once = self._blocks_once, False
+        return owned if self.is_large and not blocks else None
+
+    def start(self, draft: Draft, owned: Owned, commit: Callable[[], None]) -> bool:
+        """Start a flight. Return False if the snapshot must block after all."""
+        if not (self._split and self._split.fits(draft.arrays, draft.specs, owned)):
+            self._split = Split(draft.arrays, draft.specs, owned)
+        if not self._split.is_most:
+            return False
+        self._hooks = self._hooks or self._framework.announce(self)
+        if self._hooks is None:
+            return False
+        self._follow_updates(draft.devices)
+        whole = self._probation > 0 or draft.header.pinned  # a checkpoint outlives the job
+        try:
+            self._thread = self._thread or CopyThread()
+            with sys.modules["torch"].no_grad():
+                steady = Steady(self._split, draft.arrays, owned, whole)
+                self.flight = Flight(draft, steady, commit, self._thread)
+        except RuntimeError:  # out of memory or threads. A broken device fails in the blocking copy too
+            return False
+        self.is_typical = not whole
+        self._on_probation = (draft.header.step, steady) if self._probation else None
+        return True
+
+    def _follow_updates(self, devices: set[Any]) -> None:
+        """Make the current streams wait for all updates so far."""
+        accelerator = sys.modules["torch"].accelerator
+        for device in devices - self._devices:
+            accelerator.synchronize(device)  # we don't know yet on which streams the script updates
+        self._devices = self._devices | devices
+        streams, self._streams = self._streams, set()
+        for stream in streams:
+            if stream != (current := accelerator.current_stream(stream.device)):
+                current.wait_stream(stream)
+
+    def land(self) -> Flight | None:
+        """Wait for the flight to end, and return it if there is one."""
+        if (flight := self.flight) is None or os.getpid() != self._process:
+            return None
+        flight.join()
+        self.flight, step = None, flight.draft.header.step
+        if flight.changed:
+            self._changed(flight.changed, step)
+        elif isinstance(flight.error, OSError):  # a blocking copy knows what to do without memory
+            self._blocks_once = True
+        elif flight.error:
+            self.problem = self.problem or FAILED.format(step=step, error=repr(flight.error))
+        self._holds += flight.download.holds.values() if flight.download else ()
+        while self._holds and self._holds[0][1].query():
+            begun, ended = self._holds.popleft()
+            flight.stall_s += begun.elapsed_time(ended) / 1000
+        return flight
+
+    def close(self) -> None:
+        """Remove the hooks, and end the thread. A flight that was not landed gets little time."""
+        if self._thread and os.getpid() == self._process:
+            self._thread.stop()
+            if self.flight:
+                self.flight.abandon(PATIENCE_S)
+            if self.flight is None or self.flight.has_ended:
+                self._thread.join()
+        if self._hooks:
+            self._hooks.close()
+        self.flight = self._thread = self._hooks = self._on_probation = None
+
+    # -- the gate. Any thread may call it, and a fork has no copy to wait for
+
+    def _before_change(self) -> None:
+        if self._hooks is None or os.getpid() != self._process:
+            return
+        self._streams.update(() if self.problem else self._current_streams())
+        if flight := self.flight:
+            flight.wait()
+        self._examine(counts=True)
+
+    def before_use(self, start: int, end: int) -> None:
+        if (flight := self.flight) and os.getpid() == self._process and flight.reads(start, end):
+            flight.join()
+
+    def before_capture(self) -> None:
+        if os.getpid() == self._process:
+            if flight := self.flight:
+                flight.join()
+            self._examine(counts=False)
+
+    def _examine(self, counts: bool) -> None:
+        """Compare the tensors on probation with what they were in ``run.step``. ``counts``: an update follows."""
+        with self._lock:
+            examined, self._on_probation = self._on_probation, None
+            if examined is None:
+                return
+            if self.flight:
+                self.flight.join()
+            with suppress(RuntimeError):  # then the probation goes on
+                if path := examined[1].change(self._current_streams()):
+                    self._changed(path, examined[0])
+                self._probation -= counts
+
+    def _current_streams(self) -> list[Any]:
+        return list(map(sys.modules["torch"].accelerator.current_stream, self._devices))
+
+    def _changed(self, path: str, step: int) -> None:
+        name = path.removeprefix("shared/").removeprefix("own/parts/").partition("/pieces/")[0]
+        self.problem = self.problem or CHANGED.format(path=name, step=step)

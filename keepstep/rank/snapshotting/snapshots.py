@@ -1,0 +1,376 @@
+"""Decides when a stage takes a snapshot, and takes it. Little memory costs snapshots. Too little for one ends the rank."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import time
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from keepstep.common.network.agreement import LAG_STEPS, Agreement
+from keepstep.common.protection_reports import publish_protection
+from keepstep.common.stopwatch import CHECKPOINT, STOPWATCH
+from keepstep.frameworks.base import Adapter
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.protocol.rank_config import RankConfig
+from keepstep.protocol.report import RankPhase
+from keepstep.protocol.verification import Verification, read_verdict
+from keepstep.rank.reporting.metrics import Metrics
+from keepstep.rank.reporting.reporter import Reporter
+from keepstep.rank.snapshotting.background_copy import Background
+from keepstep.rank.snapshotting.replica_digests import Replica
+from keepstep.rank.snapshotting.verifier import Verifier
+from keepstep.rank.stages.sequence import Stages
+from keepstep.rank.stages.stage import Stage
+from keepstep.reasons import EventReason
+from keepstep.snapshot.async_copy.mutation_guard import Owned
+from keepstep.snapshot.formats.slots import SLOTS
+from keepstep.snapshot.transfer.device_to_host import any_pinned
+from keepstep.snapshot.writing.admission import NoRoomForSnapshots, no_room, shortage_warning
+from keepstep.snapshot.writing.draft import Draft
+from keepstep.snapshot.writing.interval import SnapshotInterval, decides_at
+from keepstep.snapshot.writing.slot_rule import is_behind
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.rank_local import OwnState
+from keepstep.state.tree import StateError, StateUnavailable, flatten
+
+PIN_LEAD = 2  # steps before a checkpoint at which we begin to create its slot
+INTERVAL = "interval"  # name of the attached state
+NO_SLOT = "Step {step} is not saved, because all snapshot slots are in use. The newest snapshot has step {newest}. Enlarge shared memory"
+
+
+@contextlib.contextmanager
+def _without_gc() -> Iterator[None]:
+    """A large state's tree has thousands of short-lived containers. They would soon trigger a full collection, which takes far longer."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+NO_ROOM = ProtectionReport(ProtectionLevel.NONE, "No snapshot fits into the node's shared memory", "Enlarge shared memory")
+
+
+class RepeatUnfinished(StateUnavailable):
+    """No trainer may go on after it. Like any error of the script in a repeated step, it costs no restart budget."""
+
+
+class Snapshots:
+    """The snapshots of one stage. ``writer`` is None outside a job, and before ``run.restore``."""
+
+    def __init__(
+        self, environment: RankConfig, framework: Adapter, stages: Stages, stage: Stage, agreement: Agreement, reporter: Reporter
+    ) -> None:
+        self._environment, self._framework, self._stages, self._stage = environment, framework, stages, stage
+        self._agreement, self._reporter = agreement, reporter
+        self.writer: SnapshotWriter | None = None
+        self.interval = SnapshotInterval(environment.snapshot_every, agreed=agreement.common)
+        self.newest_step = self.regular_step = 0  # the job's steps of this stage's newest snapshot, and of its loop's newest
+        self.overdue = False  # a snapshot was due while ranks were out of step
+        self.is_optional = False  # training goes on if not even the first one fits
+        self.is_guarded = False  # a trainer steps down if its state cannot be saved
+        self._pin_overdue = False
+        self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
+        self._shape_changes = 0  # writer.shape_changes when the structure was last compared
+        self._slots = SLOTS  # number that fit into memory, as last reported
+        self.background = Background(framework)
+        self.verifier = Verifier(environment, framework, stage, reporter.board)
+        self._replica = Replica(environment, framework, stage)
+        self._start_s = 0.0  # that it took to start the copy in the background
+        self._resumed_at: int | None = None  # the first step after a restart that has kept the interval
+        self._reached_step = 0  # of the newest state from before the restart; steps up to it are repeated on purpose
+        self._may_be_held = False  # the agent pins that state until all ranks have given their verdict
+
+    @property
+    def is_repeating(self) -> bool:
+        """Whether some steps were repeated on purpose, but not all. A stop would leave the script's own files at an older step."""
+        return self._stage.stepped and self._stage.job_steps < self._reached_step
+
+    def open_writer(self, is_resumed: bool) -> None:
+        environment, restore, step = self._environment, self._environment.restore, self._stage.job_steps
+        assert environment.shm is not None
+        if is_resumed and restore and restore.step == step:
+            step = self._reached_step = restore.newest_step or step
+            self._may_be_held = True
+        elif restore and step < (restore.newest_step or 0):  # a new writer would discard that step, from which the ranks now restart
+            raise RepeatUnfinished(f"the script began another stage before it had repeated step {restore.newest_step}")
+        self.writer = SnapshotWriter(environment.shm, environment.place, step, environment.neighbor)
+
+    def resume(self, own: OwnState) -> None:
+        """Go on with the interval from before the restart. Rank 0 confirms it, because ranks may have saved different ones."""
+        self._replica.resume(own)
+        if self.interval.auto and (every := own.attached.get(INTERVAL)):
+            self.interval.every, self._resumed_at = every, self._stage.job_steps + 1
+            self.overdue = True  # a new node's neighbor has nothing of it yet
+
+    def agree_on_interval(self) -> None:
+        """Call it after each step."""
+        if self.interval.auto and self.writer is not None:
+            step = self._stage.job_steps
+            if decides_at(step) or step == self._resumed_at:
+                self._agreement.post_interval(step, self.interval.decide())
+            if step > LAG_STEPS and (decides_at(step - LAG_STEPS) or step - LAG_STEPS == self._resumed_at):
+                self._undecided_step = step - LAG_STEPS
+            if self._undecided_step is not None and (every := self._agreement.interval(self._undecided_step)):
+                self.interval.every, self._undecided_step = every, None
+
+    def take_if_due(self) -> None:
+        """Call it after each step. Raises NoRoomForSnapshots."""
+        if self.writer is None:
+            return
+        if self.writer.has_removed_slots:
+            self.land()
+        stage, board, every = self._stage, self._reporter.board, self._environment.every_steps
+        assert board is not None
+        self._replica.step_finished()
+        step, flight = stage.job_steps, self.background.flight
+        if step == self._reached_step == self.writer.newest:  # the snapshot from before the restart serves this stage
+            self.newest_step = self.regular_step = step
+            return
+        if step < self._reached_step:
+            return
+        if flight and (flight.has_ended or flight.draft.header.pinned):  # the coordinator gives up on a pin that is two steps late
+            self.land()
+        if not self.background.flight:
+            self.writer.tend((every is not None and -step % every <= PIN_LEAD) or board.checkpoint_request >= step)
+        pin = (every is not None and step % every == 0) or board.checkpoint_request == step
+        self.overdue = self.overdue or self.interval.due(step)
+        pin = (pin or self._pin_overdue) and step != self._reached_step  # storage has that one
+        self._pin_overdue = pin and stage.delays_snapshot
+        if stage.delays_snapshot:
+            self.overdue |= self._agreement.stop_at == step
+            return
+        verdict, stops = self.writer.verdict(), self._agreement.stop_at == step
+        due = self.overdue or (verdict is not None and is_behind(verdict, step, self.interval.every))
+        due = due or self._is_before_last(step, board.pause_request)
+        # Ranks that do not wait for each other may be steps apart, and no step would be complete on all. Then only pinned snapshots help.
+        due = due and not self._framework.ranks_may_drift(stage.parts) and not stage.feeds.may_clear_up()
+        if pin or stops or due:
+            self.overdue = False
+            is_staged = self._is_staged()
+            try:
+                self._take(pin or (stops and verdict is not None), is_regular=True, is_last=stops)
+            except NoRoomForSnapshots as error:
+                has_grown = self._replica.separate_from is not None  # by our own choice, which must not end the job
+                if self._environment.unprotected or has_grown or (self.is_optional and not self.newest_step):
+                    self._give_up(error)
+                    publish_protection(self._environment, NO_ROOM)
+                    return
+                self.overdue = True
+                if not is_staged:
+                    raise
+
+    def _is_before_last(self, step: int, pause_step: int) -> bool:
+        """Whether the ranks stop after the next step, which their resume may repeat to verify itself.
+
+        This ignores earlier verdicts. They may differ between ranks, which would then overwrite their only common snapshot."""
+        assert self.writer is not None
+        has_room = self.writer.newest > 0
+        return self._environment.verifies and has_room and step + 1 in (self._agreement.stop_at, pause_step)
+
+    def probe(self) -> None:
+        """Raise what a snapshot would raise for a state that cannot be saved."""
+        shared, own = self._stage.capture()
+        flatten({"shared": shared, "own": own.tree()})
+
+    def _is_staged(self) -> bool:
+        """Whether the restored checkpoint still takes memory. The agent frees that soon after the first step."""
+        restore, shm = self._environment.restore, self._environment.shm
+        return bool(shm and restore and restore.staged and (shm / restore.staged).exists())
+
+    def take(self, pin: bool, is_regular: bool = True, is_final: bool = False) -> None:
+        """Take a snapshot after the last step before a pause or the end. Without room, only warn: an error would save nothing.
+
+        ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step.
+        ``is_final``: no resume will repeat the step, so it must get a slot."""
+        writer, step = self.writer, self._stage.job_steps
+        assert writer is not None
+        self.land()
+        if self._reporter.current_phase is RankPhase.SAVE and not is_final:  # elsewhere, a long wait would count as a hang
+            writer.await_slot(self._reached_step)
+        try:
+            self._take(pin, is_regular, is_last=True)
+            if is_final and writer.limit and writer.newest < step:
+                writer.make_room()
+                self._take(pin, is_regular, is_last=True)
+        except NoRoomForSnapshots as error:
+            self._give_up(error)
+        if writer.limit and writer.newest < step:
+            self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, f"last {step}", NO_SLOT.format(step=step, newest=writer.newest))
+
+    def pin_newest(self) -> None:
+        """Keep the newest snapshot for a checkpoint. Call ``land`` first."""
+        assert self.writer is not None
+        self.digest_last_step()
+        self.writer.pin_newest()
+
+    def digest_last_step(self) -> None:
+        """Have the replicas in an ordinary snapshot of the last step compared. Call ``land`` first."""
+        if self.writer is not None and self.writer.newest == self._stage.job_steps and self._stage.stepped:
+            self._replica.check_last_step()
+
+    def _give_up(self, error: NoRoomForSnapshots) -> None:
+        assert self.writer is not None
+        self.writer.limit = 0
+        text = f"{str(error).splitlines()[0]} Until the next restart, the job continues without snapshots and checkpoints"
+        self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "0", text)
+
+    def land(self) -> None:
+        """Wait for the copy in the background, if there is one, and undo a cleaning. Only then is ``writer`` up to date."""
+        if flight := self.background.land():
+            assert self.writer is not None
+            if self.writer.newest == (step := flight.draft.header.step):
+                self.newest_step = self.regular_step = step
+            else:  # scripts like to swap their weights for an evaluation just when a checkpoint is due
+                self._pin_overdue |= flight.draft.header.pinned
+            if flight.download:
+                self.interval.observe_backlog(flight.backlog_s)
+            if self.background.is_typical and not flight.draft.cold:
+                self.interval.observe_stall(self._start_s + flight.stall_s)
+        if self.writer is not None:
+            self.writer.recreate_slots()
+        self._say_why_copies_block()
+
+    def _say_why_copies_block(self) -> None:
+        if self.background.problem:
+            self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "blocking", self.background.problem)
+
+    def _take(self, pin: bool, is_regular: bool, is_last: bool) -> None:
+        writer = self.writer
+        assert writer is not None
+        if self.background.flight and not (pin or is_last) and writer.verdict() is not None:
+            return  # its round has not even begun
+        self.land()
+        if self._may_be_held and (pin or is_last):
+            self._await_release(writer)
+        if not writer.takes(self._stage.job_steps, pin, is_last):
+            return
+        if self.is_guarded and self._agreement.abandonment(self._stages.begun):
+            self.probe()  # this rank may know the cause too
+            raise StateError("the log of another rank says why")  # more snapshots would overwrite the last one that all ranks have
+        if is_last:
+            self.verifier.sample_weights()
+        else:
+            self.verifier.snapshot_begins(writer.list_steps(), pin)
+            self.interval.observe_sketch(2 * self.verifier.sample_seconds if self._environment.verifies else 0.0)
+        begun = time.perf_counter()
+        owned = None if is_last else self.background.steady(self._stage.parts, writer.shape_changes)
+        self._say_why_copies_block()
+        if owned and self._start(pin, owned, begun):
+            return
+        if self._reporter.queue:
+            self._drain()
+            self._reporter.settle_metrics()  # a restart from this snapshot never reports these steps again
+        self.verifier.store_sketches()
+        self._save(pin, is_regular, is_last)
+
+    def _await_release(self, writer: SnapshotWriter) -> None:
+        """A rank pins one step at a time, so the held one would cost this checkpoint. Wait once, if it is about to be released."""
+        shm, place = self._environment.shm, self._environment.place
+        assert shm is not None
+        verdict = read_verdict(shm, place.rank, place.generation)
+        self._may_be_held = verdict is None
+        if verdict and (verdict.verification is not Verification.DIFFERS or writer.limit < SLOTS):
+            writer.await_unpin(self._reached_step)
+
+    def _drain(self) -> float:
+        """Wait for the device, and return the seconds. It still trains, so they count as training time."""
+        assert self._reporter.queue is not None
+        begun = time.perf_counter()
+        self._reporter.queue.drain()
+        self.interval.observe_backlog(waited := time.perf_counter() - begun)
+        return waited
+
+    @partial(STOPWATCH.timed, CHECKPOINT)
+    @_without_gc()
+    def _start(self, pin: bool, owned: Owned, begun: float) -> bool:
+        """Start a copy in the background. Return False if the snapshot must block."""
+        writer, metrics, step = self.writer, self._reporter.metrics, self._stage.job_steps
+        assert writer is not None
+        assert metrics is not None
+        shared, own = self._capture()
+        with self._room():
+            draft = writer.draft(step, *self._stages.pack(shared, own, self._stage.steps), pin, large=True)
+        if draft and self._reporter.queue and any_pinned(draft.arrays):
+            begun += self._drain()
+        if draft is None:
+            return False
+        begun += self._replica.check_snapshot(shared, draft.header.pinned)
+        if not self.background.start(draft, owned, partial(_commit, writer, draft, metrics, self.verifier, own.nonfinite_since)):
+            return False
+        self._start_s = time.perf_counter() - begun
+        self._check(shared, own)
+        return True
+
+    @partial(STOPWATCH.timed, CHECKPOINT)
+    @_without_gc()
+    def _save(self, pin: bool, is_regular: bool, is_last: bool) -> None:
+        stage, writer, begun = self._stage, self.writer, time.perf_counter()
+        assert writer is not None
+        shared, own = self._capture()
+        with self._room():
+            draft = writer.draft(stage.job_steps, *self._stages.pack(shared, own, stage.steps), pin, self.background.is_large)
+            if draft:
+                begun += self._replica.check_snapshot(shared, draft.header.pinned or is_last, is_regular)
+            written = draft and writer.copy(draft)
+        if written is not None:
+            self.newest_step = stage.job_steps
+            self.regular_step = stage.job_steps if is_regular else self.regular_step
+            if not written.cold:
+                self.interval.observe_stall(time.perf_counter() - begun)
+        self._check(shared, own)
+
+    def _capture(self) -> tuple[dict[str, Any], OwnState]:
+        shared, own = self._stage.capture()
+        own.nonfinite_since = self._reporter.metrics.nonfinite_since if self._reporter.metrics else 0
+        self.verifier.mark_snapshot(own)
+        self._replica.mark_snapshot(shared, own)
+        if self.interval.auto:
+            own.attached[INTERVAL] = self.interval.every
+        return shared, own
+
+    def _check(self, shared: dict[str, Any], own: OwnState) -> None:
+        """Warn about what a snapshot has revealed."""
+        stage, writer, shm = self._stage, self.writer, self._environment.shm
+        assert writer is not None
+        assert shm is not None
+        if writer.shape_changes != self._shape_changes:
+            self._shape_changes = writer.shape_changes
+            stage.warn_if_structure_changed()
+            self.verifier.forget_selections()
+            if self._reporter.tracer:
+                self._reporter.tracer.state_changed(*self._stages.pack(shared, own, stage.steps))
+        if writer.limit < self._slots:
+            slots = self._slots = writer.limit
+            self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, str(slots), shortage_warning(slots, writer.size, shm))
+        if stage.watch and self._reporter.current_phase is RankPhase.STEP:  # otherwise the script has left its loop
+            stage.watch.look_if_due(stage.steps, stage.parts, (shared, own))
+
+    @contextlib.contextmanager
+    def _room(self) -> Iterator[None]:
+        """Raise NoRoomForSnapshots if the writer finds no memory."""
+        writer, shm, failure = self.writer, self._environment.shm, None
+        assert writer is not None
+        assert shm is not None
+        try:
+            yield
+            if writer.limit > 0:
+                return
+        except OSError as error:
+            failure = error
+        refusal = no_room(shm, writer.size, self._environment.place.local_world_size, failure)
+        writer.readmit()
+        raise refusal
+
+
+def _commit(writer: SnapshotWriter, draft: Draft, metrics: Metrics, verifier: Verifier, nonfinite_since: int) -> None:
+    """Commit a copy in its thread, unless metrics that arrived meanwhile contradict it."""
+    metrics.settle_until(draft.header.step)  # a restart from this snapshot never reports these steps again
+    verifier.store_sketches()
+    if metrics.nonfinite_since == nonfinite_since:
+        writer.commit(draft)

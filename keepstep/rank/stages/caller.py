@@ -1,0 +1,162 @@
+"""Builds the key of a stage from this process: its command, its stack and the script's source."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sys
+from dataclasses import dataclass, field, replace
+from hashlib import blake2b
+from itertools import takewhile
+from numbers import Number
+from pathlib import Path, PurePath
+from typing import Any
+
+from keepstep.common.script_loops import read_surroundings
+from keepstep.common.user_code import Call, find_calls, is_installed
+from keepstep.frameworks.site.sitecustomize import FOLDER_VARIABLE
+from keepstep.protocol.rank_config import LAUNCH_VARIABLE
+from keepstep.rank.stages.arguments import read_arguments, remove_added
+from keepstep.state.stage_keys import StageKey, stable_words
+
+NAME_VARIABLE = "KEEPSTEP_STAGE"
+_SET_BY_SHELLS = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "TORCHELASTIC_RUN_ID", LAUNCH_VARIABLE})  # or by launch tools
+_SETTING = re.compile(r"^--|=|^[-+.\de]*\d$")
+_DEPTH, _ITEMS = 3, 32  # of a loop's value, which may be a dataset
+_UNKEYED_IN_0_2 = frozenset({"steps", "step", "epoch"})  # its saved keys lack the values of loops over such attributes
+
+
+@dataclass(frozen=True)
+class Caller:
+    """``label`` is for messages, such as "train.py:31, fold=2". ``loops`` has the (file, line) of each loop over stages.
+
+    ``aliases`` maps the hashes that release 0.2 may have saved for this stage to those in ``key``. ``former`` has the place, loops
+    and sources as that release saw them. ``hides_loops``: the values of a loop could not be read."""
+
+    key: StageKey
+    label: str
+    loops: frozenset[tuple[str, int]]
+    aliases: dict[str, str] = field(default_factory=dict)
+    former: StageKey | None = None
+    hides_loops: bool = False
+
+    def update_key(self, saved: StageKey) -> StageKey:
+        """Return a saved key with today's hashes in place of those of an earlier release."""
+        has_no_values = self.hides_loops and not self.key.loops
+        if self.former and saved.place == self.former.place and (has_no_values or saved.loops == self.former.loops):
+            saved = replace(saved, place=self.key.place, loops=self.key.loops)
+        return replace(
+            saved, command=self.aliases.get(saved.command, saved.command), details=self.aliases.get(saved.details, saved.details)
+        )
+
+    def move_here(self, saved: StageKey) -> StageKey:
+        """Return a saved key as if its stage had begun in this place, which may be outside its loops."""
+        here = self.former if self.former and self.former.sources == saved.sources else self.key
+        return replace(saved, place=here.place, loops=self.key.loops and saved.loops)
+
+
+def find_caller() -> Caller:
+    """Describe the place in the user's script that has led to this call."""
+    calls = find_calls(with_trainer_caller=True)
+    lines = [f"{os.path.basename(call.file)}:{call.line}" for call in calls]
+    place, values, loops = _describe_place(calls)
+    job = os.environ.get("KEEPSTEP_JOB_ID", "")
+    if name := os.environ.get(NAME_VARIABLE, ""):
+        return Caller(StageKey(job, _hash(name), program=_hash(name), shell="named"), name, frozenset(loops))
+    argv = [word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))]  # all ranks need the same key
+    shell, variables = _shell()
+    key = replace(
+        place,
+        job=job,
+        command=_hash(stable_words([*variables, *argv])),
+        details=_hash([variables, argv, lines]),
+        program=_hash(_program(argv)),
+        shell=shell,
+    )
+    aliases = {}
+    for former in _list_without_hooks(variables):
+        aliases[_hash(stable_words([*former, *argv]))] = key.command
+        aliases[_hash([former, argv, lines])] = key.details
+    return Caller(
+        key,
+        ", ".join([*lines[-1:], *(value for value in values[:4] if len(value) <= 60)]) or os.path.basename(sys.argv[0]),
+        frozenset(loops),
+        aliases,
+        former=_describe_place([call for call in calls if not is_installed(call.file)], _UNKEYED_IN_0_2)[0],
+        hides_loops=any(call.local_variables is None and read_surroundings(call).loops for call in calls),
+    )
+
+
+def _describe_place(calls: list[Call], unkeyed: frozenset[str] = frozenset()) -> tuple[StageKey, list[str], set[tuple[str, int]]]:
+    """Return a key with only place, loops and sources, the values of these loops, and their (file, line)."""
+    places, values, sources, loops = [], [], [], set()
+    for call in calls:
+        name = os.path.basename(call.file)
+        around = read_surroundings(call)
+        places.append(f"{name}:{around.line}")
+        if around.source is not None:
+            sources.append(f"{_hash(name)}:{_hash(around.source)}")
+        for loop in around.loops:
+            if unkeyed.isdisjoint(loop.attributes):
+                loops.add((call.file, loop.line))
+                values += _values(call.local_variables or {}, loop.variables)
+    return StageKey("", place=_hash(places), loops=_hash(values) if values else "", sources=" ".join(sources)), values, loops
+
+
+def _list_without_hooks(variables: list[str]) -> list[list[str]]:
+    """Return what the variables could be if our hooks were not on PYTHONPATH, as for `plain` and `tensorflow` in release 0.2."""
+    folder = os.environ.get(FOLDER_VARIABLE)
+    if not folder:
+        return []
+    emptied = [entry.replace(folder, "") for entry in variables]  # `src:$PYTHONPATH` leaves its colon if there is no other path
+    removed = [entry.replace(f"{folder}:", "").replace(f":{folder}", "") for entry in variables]
+    return [emptied, removed]
+
+
+def read_program(pid: int) -> list[str]:
+    """Return a process's command up to its first option or number. Empty if it has ended."""
+    try:
+        return _program(list(filter(None, _read(pid, "cmdline"))))
+    except OSError:
+        return []
+
+
+def _program(words: list[str]) -> list[str]:
+    return list(takewhile(lambda word: not _SETTING.search(word), words))
+
+
+def _values(variables: dict[str, Any], names: list[str]) -> list[str]:
+    return [f"{name}={text}" for name in names if (text := _text(variables.get(name), _DEPTH)) is not None]
+
+
+def _text(value: Any, depth: int) -> str | None:
+    """Return the parts of a loop's value that are the same in every process, or None if there are none."""
+    if isinstance(value, Number | str | PurePath):
+        return str(value)
+    if depth and isinstance(value, dict | list | tuple) and len(value) <= _ITEMS:
+        texts = [_text(item, depth - 1) for item in (value.items() if isinstance(value, dict) else value)]
+        return f"({', '.join(filter(None, texts))})" if any(texts) else None
+    return None
+
+
+def _shell() -> tuple[str, list[str]]:
+    """Return (a hash of the job's command, the variables that it has given to this process). Both are empty if this is that command."""
+    with contextlib.suppress(OSError):
+        if hasattr(os, "getsid") and (rank := os.getsid(0)) != os.getpid():
+            is_fork = os.path.samefile(f"/proc/{rank}/exe", "/proc/self/exe")  # of the launcher, whose variables /proc would show
+            added = set() if is_fork else set(_read("self", "environ")) - set(_read(rank, "environ"))
+            if LAUNCH_VARIABLE in os.environ and (tmp := os.environ.get("TMPDIR")):  # the tool's imports name caches on this node
+                added = {entry for entry in added if tmp not in entry}
+            return _hash(remove_added(_read(rank, "cmdline"))), sorted(
+                entry for entry in added if entry.partition("=")[0] not in _SET_BY_SHELLS
+            )
+    return "", []
+
+
+def _read(pid: int | str, name: str) -> list[str]:
+    return os.fsdecode(Path(f"/proc/{pid}/{name}").read_bytes()).split("\0")
+
+
+def _hash(value: object) -> str:
+    return blake2b(ascii(value).encode(), digest_size=8).hexdigest()

@@ -1,0 +1,128 @@
+"""What one stage of a rank leaves to the next, within a generation. It is a file, because the next stage may be another process."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import time
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from keepstep.compat import StrEnum
+from keepstep.protocol.node_files import NodeFiles, write_whole
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.state.stage_keys import StageKey
+
+POLL_S = 0.005
+UNSAVED = -1  # stands in ``Handover.used`` for a stage that was abandoned before its first snapshot
+_ONE_RANK = 1 << 48  # one counter has the number of ranks in its high bits, and the sum of their steps below
+
+
+class Outcome(StrEnum):
+    """Of the newest stage."""
+
+    NONE = "none"  # no stage has begun
+    OPEN = "open"  # it still runs, or its process died
+    FINISHED = "finished"
+    STOPPED = "stopped"  # the job is being stopped
+
+
+@dataclass
+class Handover:
+    generation: int
+    started_at: float  # of the rank, in Unix seconds
+    outcome: Outcome = Outcome.NONE
+    step: int = 0  # the job's step when the newest stage ended
+    # The job's step of the snapshot with the newest state of all stages, and of the one to use if ranks differ. 0: the restored state.
+    snapshot: int = 0
+    fallback: int = 0
+    agreed: int | None = None  # replaces ``fallback`` after rounds, where ranks skip different snapshots: a step that they all have had
+    trained_to: int | None = None  # the job's step when the stage that saved it ended
+    used: list[int] = field(default_factory=list)  # indices of the stages that have begun
+    restored: list[tuple[list[str], int]] | None = None  # key and steps of each stage in the restored state, once it has been read
+    barriers: int = 0  # number passed
+    failed_label: str = ""  # of the newest stage whose process has ended with an error
+    stopped_from: int | None = None  # if a stop has interrupted the newest stage: ``step`` when that began
+
+    def write(self, shm: Path, rank: int) -> None:
+        """Raises OSError."""
+        write_whole(NodeFiles(shm).stages(rank), json.dumps(asdict(self)).encode())
+
+    def agree_on_snapshot(self, store: Any, world_size: int) -> None:
+        """Take the fallback unless all ranks have the same snapshot. A script may change the model on one rank after its last step."""
+        if hasattr(store, "add"):
+            key = f"keepstep/handover/{len(self.used)}"
+            self._compare(store, key)
+            total = store.add(key, _ONE_RANK + self.snapshot)
+            while total < world_size * _ONE_RANK:
+                time.sleep(POLL_S)
+                total = store.add(key, 0)
+            newest, fallback = self._compare(store, key)
+            if total != world_size * (_ONE_RANK + newest):
+                self.snapshot = fallback
+        self.fallback, self.agreed = self.snapshot, None
+
+    def _compare(self, store: Any, key: str) -> tuple[int, int]:
+        """Return (snapshot, fallback). After rounds, these are the newest that any rank has named so far."""
+        if self.agreed is None:
+            return self.snapshot, self.fallback
+        return _raise_to(store, f"{key}/newest", self.snapshot), _raise_to(store, f"{key}/agreed", self.agreed)
+
+    def wait_for_node(self, shm: Path, place: RankPosition) -> None:
+        """Wait until all ranks of this node have made the same call. The job's time limits end the wait. Raises OSError."""
+        self.barriers += 1
+        self.write(shm, place.rank)
+        first = place.rank - place.local_rank
+        for rank in range(first, first + place.local_world_size):
+            while (other := read_handover(shm, rank, self.generation)) is None or other.barriers < self.barriers:
+                time.sleep(POLL_S)
+
+
+def _raise_to(store: Any, key: str, step: int) -> int:
+    """Put ``step`` under ``key`` unless a newer one is there. Return the newer one."""
+    found = int(store.compare_set(key, "", str(step)))
+    while found < step:
+        found = int(store.compare_set(key, str(found), str(step)))
+    return found
+
+
+def read_handover(shm: Path, rank: int, generation: int) -> Handover | None:
+    """Return None if no stage of this rank has begun in this generation."""
+    with contextlib.suppress(FileNotFoundError):
+        handover = Handover(**json.loads(NodeFiles(shm).stages(rank).read_text()))
+        if handover.generation == generation:
+            return handover
+    return None
+
+
+def note_finished(shm: Path, key: StageKey) -> None:
+    """Record for later generations that a stage has ended well. Its last snapshot was taken before anyone knew. Raises OSError."""
+    _finished_path(shm, key).touch()
+
+
+def has_finished(shm: Path, key: StageKey) -> bool:
+    return _finished_path(shm, key).exists()
+
+
+def _finished_path(shm: Path, key: StageKey) -> Path:
+    return NodeFiles(shm).finished_stage(f"{key.details or key.command}-{key.loops}")
+
+
+def hold(shm: Path, staged: str) -> None:
+    """Link a staged checkpoint into a folder that lasts until ``release``.
+
+    The agent frees the original once the newest stage is restored. If that has nothing left to train, the next one needs it too."""
+    held = NodeFiles(shm).held(staged)
+    with contextlib.suppress(OSError):
+        held.mkdir(exist_ok=True)
+        for file in (shm / staged).iterdir():
+            with contextlib.suppress(FileExistsError):
+                os.link(file, held / file.name)
+
+
+def release(shm: Path) -> None:
+    for held in shm.glob(NodeFiles(shm).held("*").name):
+        shutil.rmtree(held, ignore_errors=True)

@@ -1,0 +1,426 @@
+"""Leads one rank through the stages of its job: finds the state of each stage, and hands the states of all on to the next one."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import astuple, replace
+from typing import Any
+
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.rank_config import RankConfig, RestoreFrom
+from keepstep.protocol.report import Source
+from keepstep.rank.stages.caller import NAME_VARIABLE, Caller, find_caller
+from keepstep.rank.stages.handover import UNSAVED, Handover, Outcome, has_finished, hold, note_finished, read_handover
+from keepstep.rank.stages.restore import read_state, stages_of
+from keepstep.reasons import EventReason
+from keepstep.snapshot.reading.reader import Restored
+from keepstep.state.parts import is_generator
+from keepstep.state.rank_local import OwnState
+from keepstep.state.saved_stages import SOURCE_FOLDERS, SavedStage, pack, unpack
+from keepstep.state.stage_hyperparameters import Hyperparameters, find_differences
+from keepstep.state.stage_keys import StageKey, find_stage, guess_stage, has_same_origin
+from keepstep.state.tree import StateError, StateUnavailable
+
+PENDING_POLL_S = 0.002
+MAX_AUTOMATIC_STAGES = 10  # from one place. Each snapshot holds them all
+BROKEN_OFF = (
+    "keepstep.start: an earlier process of this rank failed or was killed during training, but the job's shell script went on. "
+    "Put `set -e` at the top of that script, so that KeepStep sees the failure and can resume"
+)
+STARTED = "Stage {number} ({label}) starts after step {step} of the job"
+REPLAYED = "Stage {number} ({label}) finished before the restart. It gets its final state back, from its step {steps}"
+NOT_RESUMED = (
+    "Stage {old} had not finished at its step {steps}, but the script went on with another command, place or loop value, or with "
+    "other hyperparameters ({label}). So this is a new stage, and it starts from scratch. "
+    "If it is the same training, give it a name with the variable " + NAME_VARIABLE
+)
+GUESSED = (
+    "The command of stage {number} ({label}) differs from before the restart. KeepStep takes it for the same training, and resumes its "
+    "step {steps}. If it is another one, the result is wrong. Give each stage a name with the variable " + NAME_VARIABLE
+)
+TRAINS_AGAIN = (
+    "Stage {number} ({label}) had finished at its step {steps}, but it trains on after the restart. Unless you raised its length, the "
+    "result differs. Check the condition that ends its loop before each step, and base it on `run.steps` and the parts"
+)
+AFTER_FAILURE = (
+    "The training at {failed} failed, but the job went on with the one at {label}. If that needs the first one's result, "
+    "it may be wrong. To stop at a failure, put `set -e` into your shell script"
+)
+DROPS_REPLICAS = (
+    "Each rank had its own weights at step {step}, and the job now has fewer ranks. Training goes on without the replicas of the ranks "
+    "from {count} on. If you need them, run the job with its old size from an earlier checkpoint"
+)
+_NAME_IT = f"Give each training a name with the variable {NAME_VARIABLE}, or use a sweep"
+OTHER_TRIAL = (
+    "The training at {label} has other hyperparameters than the saved one ({names}), so it does not get that state. "
+    "To resume, choose the same values at each start. If it is the same training, give it a name with the variable " + NAME_VARIABLE
+)
+OTHER_VALUES = (
+    "The training at {label} gets a state that was trained with other hyperparameters ({names}). "
+    "If it is another trial of a search, its result is wrong. " + _NAME_IT
+)
+BY_ORDER = (
+    "The script trains several times, and the training at {label} gets a state from before the restart. KeepStep cannot compare "
+    "all of its data and settings. If the script has chosen others this time, its result is wrong. " + _NAME_IT
+)
+
+
+class TooManyTrainings(StateError):
+    """Snapshots would grow without end, and the script has not asked for them."""
+
+
+def read_pending_keys(environment: RankConfig) -> list[StageKey]:
+    """Return the keys of the restored stages that no process has begun yet. It needs no claim. Raises StateError."""
+    if environment.restore is None or environment.shm is None:
+        return []
+    handover = read_handover(environment.shm, environment.place.rank, environment.place.generation)
+    if handover is None or handover.restored is None:
+        return Stages.take_over_or_exit(environment, 0.0, None, lambda *_: None).read_keys()
+    return [StageKey(*fields) for index, (fields, _) in enumerate(handover.restored) if index not in handover.used]
+
+
+class Stages:
+    """The sequence of a rank's trainings, which may span several processes.
+
+    ``store`` is the adapter's, and ``warn`` is ``Reporter.warn``."""
+
+    def __init__(self, environment: RankConfig, handover: Handover, store: Any, warn: Callable[[EventReason, str, str], None]) -> None:
+        self._environment, self._store, self._warn = environment, store, warn
+        self._handover = handover
+        self._restored: Restored | None = None  # read early, for ``expected_steps``
+        self._all: list[SavedStage] = []  # the current one has no state here
+        self._current = 0
+        self._saved_last = True  # the state that this stage began with was saved by this stage
+        self._is_resized = False  # another number of ranks saved that state
+        self.caller = Caller(StageKey(""), "", frozenset())
+        self.upcoming = Hyperparameters()  # of the next stage; its trainer sets them
+        self.is_automatic = False  # the current stage; see ``Hyperparameters``
+
+    @classmethod
+    def take_over_or_exit(
+        cls, environment: RankConfig, started_at: float, store: Any, warn: Callable[[EventReason, str, str], None]
+    ) -> Stages:
+        """Continue where this rank's previous process has left off, if there was one.
+
+        ``started_at`` tells this start of the rank from others.
+        Raises StateError if an earlier stage broke off, and SystemExit if it was stopped."""
+        shm = environment.shm
+        place = environment.place
+        handover = read_handover(shm, place.rank, place.generation) if shm else None
+        if handover is None or handover.started_at != started_at:
+            handover = Handover(place.generation, started_at)
+        if handover.outcome == Outcome.OPEN:
+            raise StateError(BROKEN_OFF)
+        stages = cls(environment, handover, store, warn)
+        stages._leave_if_stopped()
+        return stages
+
+    @property
+    def job_steps(self) -> int:
+        """The job's step when the newest stage began or ended."""
+        return self._handover.step
+
+    @property
+    def number(self) -> int:
+        """Of the current stage, from 1."""
+        return self._current + 1
+
+    @property
+    def has_others(self) -> bool:
+        return len(self._all) > 1
+
+    @property
+    def is_replayed(self) -> bool:
+        """Whether a later stage has saved the newest state, so that the script only passes through this one."""
+        return not self._saved_last
+
+    @property
+    def others_are_elastic(self) -> bool:
+        return all(stage.own.elastic for index, stage in enumerate(self._all) if index != self._current)
+
+    @property
+    def begun(self) -> int:
+        """The number of stages that have begun in this start. All ranks count alike."""
+        return len(self._handover.used)
+
+    @property
+    def restored_steps(self) -> int:
+        """The steps in the saved state of the current stage, or of the next one if none has begun."""
+        return self._all[self._current].steps if self._all else self.expected_steps()
+
+    def expected_steps(self) -> int:
+        """Return the steps that the next stage has finished before the restart. It waits for no other rank."""
+        handover, begin = self._handover, self._environment.restore
+        if begin is None:
+            return 0
+        try:
+            saved = self.read_keys()
+        except StateError:  # ``begin`` reports it
+            return begin.step
+        assert handover.restored is not None
+        caller = self._find_caller()
+        index, _ = self._find(caller, [caller.move_here(each) for each in saved], saved)  # the script restores in another place
+        return 0 if index is None else handover.restored[index][1]
+
+    def read_unfinished(self) -> list[SavedStage]:
+        """Return the restored stages that are still to come, or none if the last one has finished. Raises StateError."""
+        stages, last = self._peek()
+        return [] if self._has_finished(stages[last].key) else stages[max(self._handover.used, default=UNSAVED) + 1 :]
+
+    def skip(self, key: StageKey) -> None:
+        """Pass over the restored stage with this key. Later snapshots still hold its state. Raises StateError."""
+        for index, saved in enumerate(self.read_keys()):
+            if saved == key and index not in self._handover.used:
+                self._handover.used.append(index)
+                self._write(self._handover.outcome)
+                return
+
+    def read_keys(self) -> list[StageKey]:
+        """Return those of the restored stages. Raises StateError."""
+        if self._handover.restored is None and self._environment.restore:
+            self._remember(self._peek()[0])
+        return [StageKey(*fields) for fields, _ in self._handover.restored or ()]
+
+    def _peek(self) -> tuple[list[SavedStage], int]:
+        assert self._environment.restore is not None
+        state = self._read_restored(self._environment.restore)
+        return unpack(state.step, state.shared, self._find_own(state))
+
+    @contextlib.contextmanager
+    def begin(self, parts: Mapping[str, Any], elastic: bool) -> Iterator[SavedStage | None]:
+        """Begin the next stage, and yield its saved state if it has one. Read the arrays of its parts before the block ends.
+
+        Raises StateError, and SystemExit if the job is being stopped."""
+        try:
+            yield self._begin(parts, elastic)
+        except StateError as error:
+            cause: BaseException | None = error
+            while cause is not None and not isinstance(cause, StateUnavailable):
+                cause = cause.__cause__
+            if cause is None or cause is error:
+                raise
+            raise cause from None  # adapters add advice for the script, which is not to blame
+        if self._handover.snapshot and self._environment.shm:  # ranks overwrite their shares of it once they train again
+            self._handover.wait_for_node(self._environment.shm, self._environment.place)
+
+    def _begin(self, parts: Mapping[str, Any], elastic: bool) -> SavedStage | None:
+        self._leave_if_stopped()
+        if self._environment.shm is None:
+            return None
+        self.caller, handover = self._find_caller(), self._handover
+        stages, last = self._read(elastic)
+        keys = [stage.key for stage in stages]
+        index, is_guess = self._find(self.caller, keys, keys)
+        self.is_automatic, self.upcoming = self.upcoming.is_automatic, Hyperparameters()
+        saved = None if index is None else stages[index].loaded(parts=False)
+        self._current, self._saved_last = len(stages) if index is None else index, index in (None, last)
+        generators = [name for name, part in parts.items() if is_generator(part)]
+        mine = SavedStage(self.caller.key, saved.steps if saved else 0, generators, {}, OwnState(), bool(saved and saved.finished))
+        self._all = [*stages[: self._current], mine, *stages[self._current + 1 :]]
+        handover.used.append(self._current)
+        if handover.failed_label:
+            self._warn(
+                EventReason.STATE_CHANGED, AFTER_FAILURE, AFTER_FAILURE.format(failed=handover.failed_label, label=self.caller.label)
+            )
+        if saved is None and self.is_automatic:
+            self._check_new_trial()
+        if self._saved_last or not self._is_resized:  # else they are large, and this stage will hardly save them
+            self._all = [stage.loaded() for stage in self._all]
+        self._write(Outcome.OPEN)
+        if saved is not None and (names := set(saved.shared) | set(saved.own.parts)) != set(parts):
+            raise StateError(
+                f"restore: step {saved.steps} has the parts {sorted(names)}, but the script passes {sorted(parts)}. Pass the same parts"
+            )
+        if is_guess:
+            self._say(EventReason.STATE_CHANGED, GUESSED)
+        self._announce(saved)
+        return saved
+
+    def _find_caller(self) -> Caller:
+        caller = find_caller()
+        if not caller.key.place:  # its name says which training it is
+            return caller
+        return replace(caller, key=replace(caller.key, hyperparameters=self.upcoming.hashes))
+
+    def _find_siblings(self, key: StageKey) -> dict[int, StageKey]:
+        """Return the keys of the other stages with the same origin, by index."""
+        return {index: stage.key for index, stage in enumerate(self._all) if index != self._current and has_same_origin(key, stage.key)}
+
+    def _check_new_trial(self) -> None:
+        """Warn if only its hyperparameters keep the current stage from a saved state, or if an earlier trial may have got its state.
+
+        Raises TooManyTrainings."""
+        key = self.caller.key
+        siblings = self._find_siblings(key)
+        for index, other in siblings.items():
+            is_candidate = index not in self._handover.used and (key.command, key.loops) == (other.command, other.loops)
+            if is_candidate and (names := find_differences(key.hyperparameters, other.hyperparameters)):
+                self._warn_for_place(OTHER_TRIAL, names)
+            was_restored = index in self._handover.used and index < len(self._handover.restored or ())
+            if was_restored and key.command == other.command:  # only now do we know that this place trains several times
+                self._warn_for_place(BY_ORDER, [])
+        if len(siblings) >= MAX_AUTOMATIC_STAGES:
+            raise TooManyTrainings(f"snapshots already hold {MAX_AUTOMATIC_STAGES} trainings from this place in the script")
+
+    def warn_if_doubtful(self, saved: SavedStage, changed_settings: list[str]) -> None:
+        """Warn if the state that the current stage has loaded may be that of another trial."""
+        key, siblings = self.caller.key, self._find_siblings(saved.key).values()
+        if not key.place or self._is_resized:
+            return
+        names = find_differences(key.hyperparameters, saved.key.hyperparameters)
+        is_same_job = bool(key.job) and key.job == saved.key.job  # a retry changes values on purpose
+        may_not_train = bool(siblings) or (is_same_job and self._has_finished(saved.key))  # only a step reports changed settings
+        if (names and is_same_job) or ((names or changed_settings) and may_not_train):
+            self._warn_for_place(OTHER_VALUES, names or changed_settings)
+        elif self.is_automatic:
+            follows_new_stage = self._current < max(self._handover.used)  # it may build on that one
+            may_be_next_trial = bool(self.caller.loops) and not key.loops and self._has_finished(saved.key)  # if the loop skips that one
+            if follows_new_stage or may_be_next_trial or any(other.command == saved.key.command for other in siblings):
+                self._warn_for_place(BY_ORDER, [])
+        elif saved.key in siblings or self.caller.hides_loops:
+            self._warn_for_place(BY_ORDER, [])
+
+    def _warn_for_place(self, text: str, names: list[str]) -> None:
+        self._warn(EventReason.STATE_CHANGED, self.caller.key.place + text, text.format(label=self.caller.label, names=", ".join(names)))
+
+    def first_step(self) -> None:
+        """Note that the current stage, or a script without state, has trained in this process."""
+        if self.is_replayed and self._is_resized:
+            self._all = [stage.loaded() for stage in self._all]
+        self._restored, self._saved_last = None, True
+        if self._all and self._all[self._current].finished:
+            self._say(EventReason.LOOP_STARTS_OVER, TRAINS_AGAIN)
+
+    def pack(self, shared: dict[str, Any], own: OwnState, steps: int) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the trees of a snapshot, from those of the current stage after its step ``steps``."""
+        stages, mine = self._all.copy(), self._all[self._current]
+        stages[self._current] = SavedStage(mine.key, steps, mine.generators, shared, own)
+        return pack(stages, self._current)
+
+    def end(self, job_steps: int, regular: int, last: int, stopped: bool, agreed: int | None) -> None:
+        """End the current stage. ``regular`` and ``last`` are the job's steps of its snapshots: the last one that its loop took, and the
+        one with its final state. 0: there is none. ``agreed``: see ``Handover``."""
+        handover, shm = self._handover, self._environment.shm
+        if job_steps > handover.step and self._all:
+            handover.fallback, handover.snapshot = regular or handover.snapshot, last or handover.snapshot
+            handover.agreed = agreed
+        if self._all and self._saved_last and (job_steps > handover.step or self._all[self._current].steps):
+            handover.trained_to = job_steps
+        if self._all and self.is_automatic and job_steps == handover.step and not self.restored_steps:
+            handover.used[-1] = UNSAVED  # an attempt that failed at once, as for lack of memory
+        elif self._all and shm is not None and not stopped:
+            with contextlib.suppress(OSError):
+                note_finished(shm, self.caller.key)
+        if self._all and stopped:
+            handover.stopped_from = handover.step
+        handover.step, self._all, self._saved_last = job_steps, [], True
+        self._write(Outcome.STOPPED if stopped else Outcome.FINISHED)
+
+    def note_failure(self) -> None:
+        """Make the next stage warn that the current one has failed. Call it before ``abandon``."""
+        self._handover.failed_label = self.caller.label
+
+    def abandon(self, job_steps: int, snapshot: int, agreed: int | None) -> None:
+        """End the current stage, although its training goes on. ``snapshot``: the job's step of its newest one, or 0."""
+        handover = self._handover
+        if not self._all:
+            return
+        if snapshot:
+            handover.fallback, handover.snapshot, handover.agreed = snapshot, snapshot, agreed
+        elif not self.restored_steps:
+            handover.used[-1] = UNSAVED
+        handover.step, self._all, self._saved_last = job_steps, [], True
+        self._write(Outcome.FINISHED)
+
+    def _find(self, caller: Caller, keys: list[StageKey], saved: list[StageKey]) -> tuple[int | None, bool]:
+        """Return (the index that ``caller`` continues or None, whether that is a guess). ``keys`` stand for ``saved`` in comparisons."""
+        keys = [caller.update_key(key) for key in keys]
+        if (index := find_stage(caller.key, keys, self._handover.used)) is not None:
+            return index, False
+        if caller.key.hyperparameters and not self.upcoming.must_match(self._environment.place.world_size):
+            return self._find(replace(caller, key=replace(caller.key, hyperparameters="")), keys, saved)
+        index = guess_stage(caller.key, keys, self._handover.used)
+        return (index, True) if index == len(keys) - 1 and not self._has_finished(saved[-1]) else (None, False)
+
+    def _find_own(self, state: Restored) -> Any:
+        return state.ranks[self._environment.place.rank % len(state.ranks)] if state.ranks else state.own
+
+    def _has_finished(self, key: StageKey) -> bool:
+        return self._environment.shm is not None and has_finished(self._environment.shm, key)
+
+    def _leave_if_stopped(self) -> None:
+        if self._handover.outcome == Outcome.STOPPED:
+            raise SystemExit(0)  # the next stage would build on a half-trained one
+
+    def _read(self, elastic: bool) -> tuple[list[SavedStage], int | None]:
+        """Return the newest state of all stages, and the index of the one that saved it."""
+        handover, begin = self._handover, self._environment.restore
+        if handover.outcome == Outcome.FINISHED and self._environment.place.world_size > 1:
+            handover.agree_on_snapshot(self._store, self._environment.place.world_size)
+        if handover.snapshot:
+            state = self._read_handed_over(handover.snapshot)
+        elif begin is not None:
+            state = self._read_restored(begin)
+        else:
+            handover.restored = []
+            return [], None
+        self._restored, handover.step = None, max(handover.step, state.step)
+        self._is_resized = bool(state.ranks)
+        stages, last = stages_of(self._environment, state, elastic)
+        place = self._environment.place
+        if place.rank == 0 and len(state.ranks or ()) > place.world_size and any(stage.own.has_own_replica for stage in stages):
+            self._warn(EventReason.STATE_CHANGED, DROPS_REPLICAS, DROPS_REPLICAS.format(step=state.step, count=place.world_size))
+        if not handover.snapshot and begin is not None and begin.source_folders is not None:
+            for stage in stages:
+                if stage.own.attached.get(SOURCE_FOLDERS) != []:  # imported state gains nothing by passing through a job
+                    stage.own.attached[SOURCE_FOLDERS] = begin.source_folders
+        if handover.restored is None:
+            self._remember(stages)
+        stages[last] = replace(stages[last], finished=handover.trained_to == state.step)
+        return stages, last
+
+    def _read_restored(self, begin: RestoreFrom) -> Restored:
+        if self._restored is None:
+            assert self._environment.shm is not None
+            while NodeFiles(self._environment.shm).restore_pending().exists():  # if the state cannot be had, the agent ends this rank
+                time.sleep(PENDING_POLL_S)
+            if begin.staged:
+                hold(self._environment.shm, begin.staged)
+            self._restored = read_state(self._environment, begin)
+        return self._restored
+
+    def _read_handed_over(self, step: int) -> Restored:
+        """Read a snapshot of this generation. Each rank of the node holds a share of it."""
+        shm, place = self._environment.shm, self._environment.place
+        assert shm is not None
+        self._handover.wait_for_node(shm, place)
+        return read_state(self._environment, RestoreFrom(step, Source.MEMORY, None))
+
+    def _remember(self, stages: list[SavedStage]) -> None:
+        self._handover.restored = [(list(astuple(stage.key)), stage.steps) for stage in stages]
+
+    def _announce(self, saved: SavedStage | None) -> None:
+        if self._environment.place.rank > 0:
+            return
+        if saved is not None and saved.finished:
+            print(f"keepstep: {self._describe(REPLAYED)}", flush=True)
+        elif saved is None and self.has_others:
+            self._say(EventReason.STAGE_STARTED, STARTED)
+            for index, stage in enumerate(self._all):
+                if index not in self._handover.used and not stage.finished and not self._has_finished(stage.key):
+                    text = NOT_RESUMED.format(old=index + 1, steps=stage.steps, label=self.caller.label)
+                    self._warn(EventReason.STATE_CHANGED, f"stage {index}", text)
+
+    def _say(self, reason: EventReason, text: str) -> None:
+        self._warn(reason, f"stage {self.number}", self._describe(text))
+
+    def _describe(self, text: str) -> str:
+        return text.format(number=self.number, label=self.caller.label, step=self.job_steps, steps=self._all[self._current].steps)
+
+    def _write(self, outcome: Outcome) -> None:
+        self._handover.outcome = outcome
+        if self._environment.shm is not None:
+            with contextlib.suppress(OSError):  # full shared memory must not end training; the next snapshot reports it
+                self._handover.write(self._environment.shm, self._environment.place.rank)

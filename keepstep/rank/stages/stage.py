@@ -1,0 +1,300 @@
+"""The state of the stage that a rank is in: its parts, its steps, and everything that watches them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from types import MethodType
+from typing import Any, Protocol
+
+from keepstep.common.script_loops import find_step_loops
+from keepstep.common.user_code import find_calls
+from keepstep.dataloading.epoch_ends import EpochEnds
+from keepstep.dataloading.sources import PREFETCHING, Feeds
+from keepstep.diagnostics.unsaved_state import Watch
+from keepstep.frameworks.base import Adapter, StepListener
+from keepstep.rank.reporting.reporter import Reporter
+from keepstep.rank.stages.sequence import Stages
+from keepstep.rank.stages.weights_watch import WeightsWatch
+from keepstep.rank.stages.window_watch import WindowWatch
+from keepstep.reasons import EventReason
+from keepstep.state.hyperparameters import Settings
+from keepstep.state.in_place import Originals
+from keepstep.state.model_files import SOURCES, Move, location
+from keepstep.state.parts import refill, replaces
+from keepstep.state.pickle_guard import restrict_pickle
+from keepstep.state.rank_local import OwnState
+from keepstep.state.saved_stages import HYPERPARAMETERS, SOURCE_FOLDERS, SavedStage
+
+CHANGED = (
+    "The state has changed since run.restore: {found}. A restart from step {step} or later will fail unless the script makes the same "
+    "changes before run.restore. After keepstep.start(), `run.steps` tells which step will be restored"
+)
+
+
+OPEN_WINDOW = "open_window"  # name of the attached state
+WINDOW_LOST = (
+    "The earlier training ended inside an accumulation window, whose gradients KeepStep could not save. The next update lacks them. "
+    "To extend a job exactly, let it end right after an update"
+)
+WORK_AFTER_STEP = "The work at {place} comes after run.step, so a restart can skip it once. Move it before run.step"
+RESTARTED_LOOP = (
+    "Training resumed after step {step}, but the loop at {place} always runs its full number of iterations. The job may train longer than"
+    " you asked. Use `while run.steps < N:`, or start the range at `run.steps`"
+)
+EMPTY_PASS = (
+    "Training resumed after the last batch of an epoch, so the loader's first pass was empty. Check that the loop at {place} ran once for "
+    "each epoch. If it did not, let run.steps end that loop"
+)
+
+
+class StepHook(Protocol):
+    """A watcher that a stage calls after each step."""
+
+    def step_finished(self) -> None: ...
+
+
+class Stage:
+    """One training, from before its ``run.restore`` to its end. ``job_steps`` counts the finished steps of all stages.
+
+    Nothing that a stage holds may refer back to it. Otherwise its model would stay in memory while the next stage builds its own."""
+
+    def __init__(self, framework: Adapter, stages: Stages, reporter: Reporter, job_steps: int) -> None:
+        self._framework, self._stages, self._warn = framework, stages, reporter.warn
+        self._warn_unsaved = partial(self._warn, EventReason.STATE_NOT_SAVED)
+        self.job_steps = job_steps
+        self.steps_elsewhere: int | None = None  # of the other stages; None until this one begins
+        self.stepped = False  # in this process
+        self.step_ended: float | None = None  # seconds of ``perf_counter``
+        self.asked_step = False  # the script has read ``run.steps`` before ``run.restore``. Our own code reads ``Stage.steps`` there
+        self.elastic = False
+        self.memory: dict[str, Any] = {}  # for trainers; not saved
+        self.unsampled_parts: Collection[str] = ()  # too slow to read for a sketch
+        self.attached: dict[str, Callable[[], Any]] = {}
+        self._restored_attached: dict[str, Any] = {}  # dropped at the first step
+        self._parts: dict[str, Any] | None = None
+        self._in_place: dict[str, Any] = {}  # plain parts that the script has never replaced
+        self._originals = Originals({})
+        self._structure: dict[str, dict[str, Any]] = {}  # result of Adapter.structure
+        self._listeners: list[StepListener] = []
+        self.settings = Settings({})
+        self.weights = WeightsWatch({})
+        self.watch: Watch | None = None
+        self.feeds = Feeds(self._warn_unsaved)
+        self.epoch_ends = EpochEnds({}, 1)
+        self.window = WindowWatch(framework, {}, self._warn_unsaved)
+        self._hooks = self._list_hooks()
+
+    @property
+    def steps(self) -> int:
+        """See ``Run.steps``."""
+        return self._stages.expected_steps() if self.steps_elsewhere is None else self.job_steps - self.steps_elsewhere
+
+    @property
+    def delays_snapshot(self) -> bool:
+        """Whether a restart from the newest step would not be exact."""
+        return self.epoch_ends.is_now or self.window.steps > 0
+
+    @property
+    def restored(self) -> bool:
+        return self._parts is not None
+
+    @property
+    def parts(self) -> dict[str, Any]:
+        """The parts passed to ``run.restore``; empty before that call."""
+        return dict(self._parts or {})
+
+    # -- restoring
+
+    def begin(self, parts: dict[str, Any]) -> None:
+        """Note the parts as the script has built them."""
+        self._framework.begin(parts)
+        self.settings = self._framework.settings(parts)
+
+    def load(self, given: dict[str, Any], elastic: bool, rank: int) -> SavedStage | None:
+        """Load the saved state into the parts, and return it if there is one. Raises StateError."""
+        parts = given
+        with self._stages.begin(given, elastic) as saved:
+            self._originals = originals = Originals(given)
+            SOURCES.folders = saved.own.attached.get(SOURCE_FOLDERS) if saved else None
+            if saved is not None:
+                saved.own.replaced = originals.guess_replaced(given, saved.own.attached.get("in_place") or ()) | saved.own.replaced
+                with restrict_pickle(SOURCES.is_imported):
+                    parts = self._framework.apply(parts, saved.shared, saved.own)
+                self._framework.reseed(saved.reseed, parts, rank)
+                self._restored_attached = saved.own.attached
+        self.job_steps = self._stages.job_steps
+        self.steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
+        parts = self._refill(given, originals.put_back(self._adapt_to_script(parts), saved.own if saved else None))
+        if hashes := self._stages.caller.key.hyperparameters:
+            self.attach(HYPERPARAMETERS, lambda: hashes)
+        if saved is not None:
+            self._stages.warn_if_doubtful(saved, self.settings.changed_names or self.settings.redrawn_names)
+        self._parts, self.elastic = parts, elastic and self._stages.others_are_elastic
+        self._structure = self._framework.structure(parts)
+        self.window = WindowWatch(self._framework, parts, self._warn_unsaved)
+        self._find_listeners()
+        if self.feeds.by_name:
+            self.feeds.resume(self.attach(PREFETCHING, self.feeds.state) or {})
+        return saved
+
+    def watch_script(self, world_size: int) -> None:
+        """Look out for state that is not saved, and for the ends of epochs."""
+        self.watch = Watch(self._framework, self._warn_unsaved, self.steps, self._in_place)
+        self.epoch_ends = EpochEnds(self.parts, world_size)
+        self._hooks = self._list_hooks()
+
+    def _adapt_to_script(self, parts: dict[str, Any]) -> dict[str, Any]:
+        """Give the restored parts the settings that the user has changed, and fetch the best model from an earlier folder."""
+        move = Move(self.attach("location", partial(dict, location())) or location())
+        move.copy_best_files()
+        record = self.attach("settings", self.settings.state)
+        if not (self.asked_step and move.is_same_job):  # such a script may build its parts differently for each step
+            self.settings.load(record, not move.is_same_job, self.asked_step)
+        with restrict_pickle(SOURCES.is_imported):  # schedulers load states from that record
+            return self.settings.merge(parts)
+
+    def _refill(self, given: dict[str, Any], restored: dict[str, Any]) -> dict[str, Any]:
+        """Put restored values into the lists and dicts that the script changes in place. Return the parts."""
+        names = (self._restored_attached.get("in_place") or ()) if self.steps else given
+        self._in_place = {name: given[name] for name in names if refill(given[name], restored[name])}
+        self.attach("in_place", partial(list, self._in_place))
+        return restored | self._in_place
+
+    def _find_listeners(self) -> None:
+        self.feeds.follow(self._parts or {})
+        known = (self._framework, self.feeds, *(self._parts or {}).values())
+        methods = ("step_finished", "changed_since_step")  # not hasattr: Flax's Rngs has an attribute for every name
+        self._listeners = [part for part in known if all(isinstance(getattr(part, name, None), MethodType) for name in methods)]
+        self.weights = WeightsWatch(self._parts or {})
+        self._hooks = self._list_hooks()
+
+    def _list_hooks(self) -> list[StepHook]:
+        """Return the watchers in the order of their calls. List them again after replacing one."""
+        hooks: list[StepHook] = [*self._listeners, self.weights, self.epoch_ends, self.window]
+        if self.watch:
+            hooks.append(self.watch)
+        return hooks
+
+    # -- steps
+
+    def take_parts(self, values: dict[str, Any]) -> dict[str, Any]:
+        """Remove the new parts from the arguments of ``run.step``. Return them once the framework has computed the step."""
+        fresh = {name: values.pop(name) for name, part in self.parts.items() if name in values and replaces(values[name], part)}
+        warning = self._framework.wait_for_step(self.parts | fresh, fresh)
+        if warning:
+            reason, text = warning
+            self._warn(reason, text, text)
+        return fresh
+
+    def first_step(self) -> None:
+        if OPEN_WINDOW in self._restored_attached:
+            self._warn_unsaved(OPEN_WINDOW, WINDOW_LOST)
+        self.stepped, self._restored_attached = True, {}
+        self._stages.first_step()
+        with restrict_pickle(SOURCES.is_imported):  # schedulers load their states again
+            events = self.settings.events()
+        for reason, text in events:
+            self._warn(reason, text, text)
+
+    def check_loops(self, generation: int) -> None:
+        """Warn about loops that a restart gets wrong. Call it before the first ``count_step``."""
+        if self.watch is None or self.watch.owners is not None:  # a callback counts a step only after the end of its epoch
+            self.epoch_ends = EpochEnds({}, 1)
+            self._hooks = self._list_hooks()
+            return
+        try:
+            loops = find_step_loops(find_calls(), self.parts.values(), self._stages.caller.loops)
+        except RecursionError:  # a huge expression
+            loops = []
+        self.epoch_ends.includes_endless = len(loops) != 1
+        unprotected = loops[:1] if self.epoch_ends.can_delay() else loops
+        for loop in unprotected:
+            if loop.work:
+                self._warn(EventReason.WORK_SKIPPED, f"{loop.work} {generation}", WORK_AFTER_STEP.format(place=loop.work))
+        if not (self.steps and loops):
+            return
+        outer = loops[-1]
+        if outer.is_fixed:
+            self._warn(EventReason.LOOP_STARTS_OVER, outer.place, RESTARTED_LOOP.format(place=outer.place, step=self.steps))
+        elif len(loops) > 1 and outer.is_for and self.epoch_ends.began_with_empty_pass():
+            self._warn(EventReason.STATE_CHANGED, outer.place, EMPTY_PASS.format(place=outer.place))
+
+    def count_step(self, fresh: dict[str, Any]) -> None:
+        """Count a step, after which ``fresh`` replaces the parts of the same names."""
+        self.job_steps += 1
+        if fresh and self._parts is not None:
+            replaced = any(hasattr(part, "load_state_dict") and part is not self._parts[name] for name, part in fresh.items())
+            self._parts |= fresh
+            for name in [name for name, part in fresh.items() if self._in_place.get(name, part) is not part]:
+                del self._in_place[name]
+            if replaced:  # trees are new at each step, other parts are not
+                self._framework.begin(self._parts)
+                self.settings.follow(self._parts)
+                self._find_listeners()
+        for hook in self._hooks:
+            hook.step_finished()
+
+    def next_step_has_begun(self) -> bool:
+        """Whether a batch was taken or an optimizer has stepped since the last ``run.step``."""
+        return any(part.changed_since_step() for part in self._listeners)
+
+    # -- saving
+
+    def capture(self) -> tuple[dict[str, Any], OwnState]:
+        """Return the state that all ranks share, and this rank's own."""
+        assert self._parts is not None
+        shared, own = self._framework.capture(self._parts)
+        own.elastic, own.attached = self.elastic, {name: state() for name, state in self.attached.items()}
+        own.attached |= {OPEN_WINDOW: True} if self.window.steps else {}
+        own.replaced = self._originals.replaced(self._parts)
+        return shared, own
+
+    def warn_if_structure_changed(self) -> None:
+        structure = self._framework.structure(self._parts or {})
+        if found := "; ".join(differences(self._structure, structure)):
+            self._warn(EventReason.STATE_CHANGED, found, CHANGED.format(found=found, step=self.steps))
+        self._structure = structure
+
+    # -- hooks for trainers
+
+    def attach(self, name: str, state: Callable[[], Any]) -> Any:
+        """Save the result of ``state()`` with every snapshot.
+
+        Returns the state restored under ``name``. Returns None if there is none, or after the first step."""
+        self.attached[name] = state
+        return self._restored_attached.get(name)
+
+    def saves_attributes_of(self, owners: list[Any]) -> None:
+        """Note that a callback saves all attributes of these objects. Call it after ``run.restore``."""
+        if self.watch:
+            self.watch.owners = owners
+
+    def reapply(self) -> None:
+        """Restore a Keras job's state again, before its first step."""
+        if self._framework.can_reapply:
+            with restrict_pickle(SOURCES.is_imported):
+                self._framework.reapply(self.parts)
+                self.settings.merge(self.parts)
+
+    def accept_changes(self) -> None:
+        """Accept the parts as they are now, because a restart gets here and then calls ``reapply``."""
+        self._framework.begin(self.parts)
+        self.settings.follow(self.parts)
+        self._structure = self._framework.structure(self.parts)
+
+
+def differences(before: Mapping[str, Mapping[str, Any]], now: Mapping[str, Mapping[str, Any]]) -> list[str]:
+    """Describe each part that gained, lost or resized items. A size of None means not known yet."""
+    found = []
+    for part, new in now.items():
+        old = before.get(part, {})
+        resized = [key for key in new if key in old and old[key] is not None and old[key] != new[key]]
+        for verb, keys in (("gained", [k for k in new if k not in old]), ("lost", [k for k in old if k not in new]), ("resized", resized)):
+            if keys:
+                found.append(f"{part} {verb} {_some(keys)}")
+    return found
+
+
+def _some(keys: Sequence[str]) -> str:
+    return keys[0] if len(keys) == 1 else f"{keys[0]} and {len(keys) - 1} more"

@@ -1,0 +1,158 @@
+"""Steps a training down to less protection than snapshots, and tells the agent and the user."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import threading
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from keepstep.common.protection_reports import (
+    COUNTING,
+    FOLLOWS_STEP_DOWN,
+    is_reporting,
+    open_status_page,
+    publish_protection,
+    stepped_aside,
+)
+from keepstep.protocol.notes import leave_note
+from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
+from keepstep.protocol.rank_config import RankConfig, read_environment
+from keepstep.protocol.status_page import StatusView
+from keepstep.reasons import EventReason
+from keepstep.state.tree import StateError
+
+if TYPE_CHECKING:
+    from keepstep.rank.session import Session
+    from keepstep.rank.stages.sequence import Stages
+STATE_IGNORED = (
+    "KeepStep has saved step {step}, but this training would ignore that state and start over. {reason}. "
+    "Use the script and the libraries that saved the state, or submit a new job"
+)
+
+
+def step_down(report: ProtectionReport, has_abandoned: bool = False) -> None:
+    """Announce that the training that is about to begin runs without snapshots. That lasts until the next ``run.restore``.
+
+    Raises ProtectionTooLow, and StateError if the training would ignore a state that KeepStep has saved. One that
+    ``has_abandoned`` its snapshots ignores none."""
+    environment, session = read_environment(), _find_session()
+    if session is None and _mark_if_beside(environment):
+        step_aside(report)
+        return
+    if session is not None:
+        session.release_script()
+    with contextlib.suppress(OSError):  # the job's files are gone
+        _stop_reporting(environment, report, has_abandoned)
+    _print_unless_repeated(f"keepstep: Protection: {report.level}. {report.text}")
+
+
+@lru_cache(maxsize=1)
+def _print_unless_repeated(text: str) -> None:
+    """A script may call ``fit`` thousands of times."""
+    print(text, file=sys.stderr, flush=True)
+
+
+def step_aside(report: ProtectionReport) -> None:
+    """Like ``step_down``, for a training beside which another one may take snapshots. Raises ProtectionTooLow."""
+    from keepstep.rank.concurrent_trainings import mark_rival
+
+    environment = read_environment()
+    if environment.shm is None:
+        return
+    if report.level.is_below(environment.min_protection):
+        mark_rival()  # so that the other one does not withdraw the refusal
+    publish_protection(environment, report)
+    stepped_aside.add(threading.get_native_id())
+    text = f"A training has no snapshots, and its protection is {report.level}. {report.text}"
+    leave_note(environment.shm, environment.place.rank, EventReason.SNAPSHOTS_DEGRADED, text, text)
+    if report.level is ProtectionLevel.NONE and environment.restore:  # the coordinator sees only the other training
+        text = f"A training got no saved state, so it may have started over. {report.text}"
+        leave_note(environment.shm, environment.place.rank, EventReason.STARTED_OVER, str(environment.place.generation), text)
+    print(f"keepstep: Protection: {report.level}. {report.text}", file=sys.stderr, flush=True)
+
+
+def _mark_if_beside(environment: RankConfig) -> bool:
+    """Return whether another process may take this rank's snapshots meanwhile."""
+    from keepstep.rank.claim import is_worker
+    from keepstep.rank.concurrent_trainings import is_rival, mark_rival
+
+    if environment.shm is None:
+        return False
+    if is_worker():  # it has the command of its parent, so it gets no mark
+        return True
+    with contextlib.suppress(OSError):
+        status = _read_status(environment)
+        if is_reporting(status) and not status.has_left_trainer:
+            mark_rival()
+            return True
+    return is_rival()
+
+
+def _read_status(environment: RankConfig) -> StatusView:
+    with open_status_page(environment) as board:
+        return board.read()
+
+
+def leave_trainer() -> None:
+    """Call it when ``fit`` or ``train`` has returned. A script without KeepStep's calls may then be silent for any time."""
+    stepped_aside.discard(threading.get_native_id())
+    if session := _find_session():
+        if session.is_unasked:
+            session.release_parts()
+        session.leave_trainer()
+    if os.environ.get("KEEPSTEP_SHM"):
+        with contextlib.suppress(OSError, ValueError):  # the job's files are gone
+            _end_step_down(read_environment())
+
+
+def note_termination() -> None:
+    """Call it if a trainer's own handler has caught SIGTERM. See ``StatusPage.mark_terminated``."""
+    if os.environ.get("KEEPSTEP_SHM"):
+        with contextlib.suppress(OSError, ValueError), open_status_page(read_environment()) as board:
+            board.mark_terminated()
+
+
+def _end_step_down(environment: RankConfig) -> None:
+    """Keep a plain loop from inheriting the level of a trainer that has stepped down."""
+    with open_status_page(environment) as board:
+        if board.read().reports_steps:
+            return
+        board.leave_trainer()
+    if counting := sys.modules.get(COUNTING):
+        counting.check_next_update()
+
+
+def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_abandoned: bool) -> None:
+    if environment.shm is None:
+        return
+    with open_status_page(environment) as board:
+        status = board.read()
+        if environment.restore and not (status.restored_at or has_abandoned) and _is_state_due():
+            raise StateError(STATE_IGNORED.format(step=environment.restore.step, reason=report.reason))
+        publish_protection(environment, report)
+        board.detach()
+
+
+def _find_session() -> Session | None:
+    run = getattr(sys.modules.get("keepstep.run"), "_started", None)
+    return None if run is None else run._session
+
+
+def open_stages() -> Stages:
+    """End the current stage, and return this rank's stages, also if the process has not joined the job."""
+    from keepstep.rank.stages.sequence import Stages  # most scripts that step down never need it
+
+    if session := _find_session():
+        session.end_stage()
+        return session.stages
+    environment = read_environment()
+    return Stages.take_over_or_exit(environment, _read_status(environment).started_at, None, lambda *_: None)
+
+
+def _is_state_due() -> bool:
+    """Return whether the saved state belongs to the training that begins now, and not to a later or a finished one."""
+    stages = open_stages().read_unfinished()
+    return bool(stages) and FOLLOWS_STEP_DOWN not in stages[0].own.attached

@@ -1,0 +1,164 @@
+"""Answers about a job's history: incidents, metrics, checkpoints, files, profiles and logs."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from typing_extensions import TypedDict
+
+from keepstep.schemas.formats import Schema, Time
+from keepstep.schemas.jobs import Event, FailureClass
+
+Source = Literal["memory", "peer", "storage", "none"]
+_Class = Annotated[FailureClass, Schema(description="Class of the failure. Decides which restart budget it counts against.")]
+_Blame = TypedDict("_Blame", {"class": _Class})  # no class can have a field of this name
+
+
+class Incident(_Blame):
+    """One failure and its recovery."""
+
+    attempt: int
+    generation: int
+    """The generation in which the failure happened."""
+    at: Time
+    cause: str
+    """What failed, as a stable code: signal, oom_killed, exception, exit_code, disk_full, hang, agent_lost, node_lost, ..."""
+    message: str
+    action: str
+    """What KeepStep did: restart_in_place, restart_rank, replace_node, resize, relaunch or stop."""
+    blamed_rank: int | None
+    """The rank that caused the failure, if known."""
+    blamed_node: str | None
+    """Id of the node that caused the failure, if known."""
+    blamed_node_name: str | None
+    """Name of that node."""
+    exit_code: int | None
+    signal: int | None
+    excerpt: str
+    """The blamed rank's last log lines or traceback. For a hang, its Python stack."""
+    stacks: dict[str, str]
+    """For a hang: Python stacks by rank, including child processes, from just before KeepStep ended them."""
+    drill: str | None
+    """The drill that caused this incident, or `recorded_device` for a fault that was played back. null for a real failure."""
+    last_step: int | None
+    """The last step before the failure."""
+    resumed_step: int | None
+    """The step from which training resumed."""
+    lost_steps: int | None
+    """Finished steps that were repeated or never saved, apart from `verification_steps`. With `warnings`, more may be lost."""
+    at_least: bool
+    """No agent saw the ranks end. `lost_steps` and `recovery_seconds` then rest on the metric history and the last reports, and may be
+    too low."""
+    verification: Literal["exact", "close", "differs", "unverified"] | None
+    """How a sample of the state after a repeated step compares with the step's first run. `close`: equal within rounding. null until
+    the job has resumed and the comparison has ended, which may be after `recovered_at`."""
+    verification_detail: str
+    """What was compared, which part differs first, or why the resume is unverified."""
+    verification_steps: int
+    """Steps that were saved, and repeated on purpose: for the comparison, or to run failed code again."""
+    warnings: list[Event]
+    """The job's warnings that say that this resume may be wrong. `message` names them too."""
+    restored_from: Source
+    """Where the training state was restored from."""
+    phases_ms: dict[str, float]
+    """Duration of each phase in milliseconds: detect, stop, launch, load (the script's own loading), restore, first_step."""
+    recovery_seconds: float | None
+    """Time from the failure until all ranks finished a new step. For scripts without steps, time until all ranks were launched. null
+    until then, or if KeepStep cannot tell which steps are new."""
+    recovered_at: Time | None
+    advice: str
+    """How much of a slow recovery the script itself took, and what would shorten it. Otherwise empty."""
+
+
+class IncidentCost(Incident):
+    """An incident and its cost."""
+
+    cost: float | None
+    """Its part of the job's `cost_of_failures`, including a replacement node that warmed up. null without prices."""
+    currency: str | None
+
+
+MetricPoint = tuple[int, str, float | None, float | None, float | None]  # step, time, value, min, max; a list in JSON
+
+
+class Metric(TypedDict):
+    """The history of one metric, as rank 0 reported it, or else the last rank."""
+
+    name: str
+    """The name that the script passed to `run.step`."""
+    points: list[MetricPoint]
+    """`[step, time, value, min, max]`, ordered by step. A point that covers several steps has the last one's step and time, and their mean
+    as its value. `value` is null if any of them was NaN or infinite. `min` and `max` cover only finite values."""
+
+
+class Checkpoint(TypedDict):
+    """A complete checkpoint in storage."""
+
+    step: int
+    attempt: int
+    generation: int
+    url: str
+    bytes: int
+    """The size of all that it needs. This includes frozen arrays, which a job stores only once."""
+    files: int
+    world_size: int
+    committed_at: Time
+    write_seconds: float
+    verified_at: Time | None
+    """When the checkpoint was last verified. null if never."""
+    problem: str | None
+    """The damage that the last verification found. null if there was none."""
+    pinned: bool
+    """Pinned checkpoints are never removed automatically."""
+    finite: bool
+    """false if metrics were NaN or infinite in the last three reports before this checkpoint."""
+    ruined: bool
+    """true if NaN has spread through the saved arrays, or a rollback has abandoned it. A retry skips it, unless you name its step."""
+
+
+class File(TypedDict):
+    """A file of a job."""
+
+    path: str
+    """Begins with outputs/NAME/, work/ (the working directory), saved/ (KEEPSTEP_CHECKPOINT_DIR) or kept/ (replaced by a restart)."""
+    bytes: int
+    xxh3: str | None
+    """Its XXH3 checksum of 64 bits, in hex. null in a list if the file lies where the script wrote it."""
+
+
+class Profile(TypedDict):
+    """A trace of a few steps of one rank."""
+
+    id: str
+    rank: int
+    generation: int
+    requested_at: Time
+    state: Literal["RUNNING", "READY", "FAILED"]
+    steps: int | None
+    """Steps finished during the trace: 5, or fewer if a phase began or the script ended."""
+    file: str | None
+    """File name of the trace. null unless the profile is READY."""
+    bytes: int | None
+    problem: str | None
+    """Why the profile FAILED."""
+
+
+class LogLine(TypedDict):
+    """One line of a rank's log."""
+
+    attempt: int
+    generation: int
+    rank: int
+    at: Time | None
+    """When the line was finished; null if that is unknown."""
+    text: str
+    """Without the newline. A long line is cut to 1000 characters around the match."""
+
+
+class LogSearch(TypedDict):
+    """The lines that a search found."""
+
+    lines: list[LogLine]
+    """Newest first. Within a generation, the ranks take turns."""
+    complete: bool
+    """false if the search stopped at a limit, so older lines may match too."""

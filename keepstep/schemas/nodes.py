@@ -1,0 +1,194 @@
+"""Answers about nodes and their health."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from typing_extensions import TypedDict
+
+from keepstep.schemas.formats import Schema, Time
+
+NodeState = Literal["READY", "UNREACHABLE"]
+NodeStatus = Literal["healthy", "warning", "cordoned", "draining", "drained", "lost"]
+Wish = Literal["schedulable", "cordoned", "draining"]
+CheckLevel = Literal["quick", "load"]
+CheckStatus = Literal["passed", "failed", "skipped", "unknown"]
+
+
+class Condition(TypedDict):
+    """One fact about a node's health."""
+
+    type: Annotated[str, Schema(examples=["XidFatal"])]
+    subject: str
+    """The part of the node, such as `GPU 3`. Empty for the whole node."""
+    status: Literal["true", "unknown"]
+    """`unknown`: it held when its signal could last be read."""
+    reason: str
+    """One word for programs."""
+    message: str
+    since: Time
+    severity: Literal["info", "warning", "critical"]
+    owner: Literal["monitor", "server"]
+    """Who found it and ends it: the node's monitor, or the server."""
+    action: Literal["record", "warn", "cordon", "drain"]
+    """What it calls for."""
+    evidence: str
+    remedy: str
+    latched: bool
+    """true if it stays after its signal is gone, until a reboot or until you clear it."""
+
+
+class Cordon(TypedDict):
+    """An owner's wish to keep jobs off a node."""
+
+    wish: Wish
+    owner: str
+    """`keepstep`, `the cloud`, or the person who asked."""
+    reason: str
+    at: Time
+    deadline: Time | None
+    """When the machine goes away. null unless this is a drain with a deadline."""
+
+
+class CheckResult(TypedDict):
+    """The result of one active check. ``message``: what was measured, or what went wrong."""
+
+    name: str
+    status: CheckStatus
+    message: str
+    seconds: float
+
+
+class Check(TypedDict):
+    """A finished check of a node."""
+
+    level: CheckLevel
+    status: CheckStatus
+    """The worst of its results."""
+    at: Time
+    results: list[CheckResult]
+
+
+class GpuUsage(TypedDict):
+    """None: the GPU does not report this value."""
+
+    index: int
+    name: str | None
+    busy_percent: float | None
+    memory_percent: float | None
+    temperature_c: float | None
+    power_w: float | None
+    uuid: str | None
+    job_id: str | None
+    """The job whose ranks have this GPU. null if there is none, or if KeepStep cannot tell."""
+
+
+class WarmUsage(TypedDict):
+    """A warm launcher. ``ready``: it has finished its imports. ``memory_mb``: resident MiB, much of it shared with running jobs."""
+
+    framework: str
+    ready: bool
+    memory_mb: int
+    libraries: list[str]
+
+
+class Usage(TypedDict):
+    """The newest sample. None: unknown."""
+
+    cpu_percent: float | None
+    memory_percent: float | None
+    disk_free_gb: float | None
+    gpus: list[GpuUsage]
+    warm_launchers: list[WarmUsage]
+
+
+class NodeEvent(TypedDict):
+    """One line in the history of a node or of the cluster."""
+
+    at: Time
+    reason: str
+    message: str
+    actor: str
+    """`keepstep`, `the cloud`, or the person who asked."""
+
+
+class Node(TypedDict):
+    """A node of the cluster."""
+
+    id: str
+    """Ray's id. It changes each time the node starts."""
+    name: str
+    """Its machine's name. Workers of one name share their cordons, conditions, history and list of jobs."""
+    address: str
+    state: NodeState
+    """What the cluster observes."""
+    head: bool
+    """true if it is also Ray's head. A head that runs no jobs is not listed."""
+    cpus: float
+    gpus: int
+    gpu_type: str | None
+    """The label `gpu_type`, else the type that Ray found. null if it is unknown, or the node has no GPUs."""
+    memory_gb: float
+    free_cpus: float
+    free_gpus: float
+    free_memory_gb: float
+    labels: dict[str, str]
+    stale: bool
+    """true if this server cannot reach Ray, so the fields above are the last ones that were saved."""
+    wish: Wish
+    """What people or KeepStep want: the strictest of `cordons`."""
+    cordons: list[Cordon]
+    """At most one by a person and one by KeepStep."""
+    status: NodeStatus
+    """State, wish and conditions in one word. `warning`: it has a problem, but takes jobs."""
+    since: Time
+    """When the problem or cordon began. For a healthy node, when it joined or was uncordoned."""
+    why: str | None
+    """Why it is not healthy, or that a healthy node with GPUs has `unavailable_checks`."""
+    next_step: str | None
+    """What happens next."""
+    remedy: str | None
+    """What you should do. null: nothing."""
+    jobs: list[str]
+    """Ids of the jobs on it."""
+    conditions: list[Condition]
+    """The worst comes first."""
+    unavailable_checks: list[str]
+    """The health checks that cannot work on this node, each as "what: why"."""
+    pending_check: CheckLevel | None
+    """The check that is due or running."""
+    last_check: Check | None
+    usage: Usage | None
+    """Its monitor's newest sample. null if there is none."""
+    history: list[NodeEvent] | None
+    """The newest 100 events, oldest first. null in lists."""
+
+
+class Alarm(TypedDict):
+    """A problem of the whole cluster that needs a person."""
+
+    reason: str
+    """`BreakerTripped`, `NoNodeLeft` or `HeadUnhealthy`."""
+    message: str
+    since: Time
+
+
+class Cluster(TypedDict):
+    """What concerns all nodes together."""
+
+    alarms: list[Alarm]
+    history: list[NodeEvent]
+    """The newest 100 alarms and resets, oldest first."""
+
+
+class Invitation(TypedDict):
+    """How machines join the cluster. Keep it as secret as an admin's token."""
+
+    command: str
+    """The line to run on each machine."""
+    url: str
+    """The server's address in that line."""
+    token: str
+    """The join token in that line."""
+    expires_at: Time
+    """Machines that have joined by then stay."""

@@ -1,0 +1,48 @@
+"""Answers about the targets of notices."""
+
+from __future__ import annotations
+
+from typing_extensions import TypedDict
+
+from keepstep.schemas.formats import Time
+
+
+class Target(TypedDict):
+    """A webhook, mailbox or chat that gets notices. KeepStep never shows its URL."""
+
+    name: str
+    project: str
+    """`*` stands for all."""
+    service: str
+    """The scheme of its URL, such as `https`, `mailtos` or `slack`."""
+    events: list[str]
+    """The events that it gets. Empty: all."""
+    created_at: Time
+    waiting: int
+    """Notices that it has not received yet."""
+    dropped: int
+    """Notices that it never received, because it refused them or failed for a day."""
+    failing: bool
+    """Whether the last try failed. A notice that KeepStep dropped does not count."""
+    last_sent_at: Time | None
+    """null if it has not received a notice yet."""
+    last_failed_at: Time | None
+    """null if it never failed."""
+    last_error: str
+    """Why it failed then. Empty if it never failed."""
+
+
+class NewTarget(Target):
+    """A target that was just added."""
+
+    secret: str | None
+    """Verifies the signatures of a webhook. KeepStep shows it only this once. null for mail and chat."""
+
+
+class TargetTest(TypedDict):
+    """The result of sending a test notice."""
+
+    sent: bool
+    """Whether the receiver accepted it."""
+    error: str
+    """Why it did not. Empty if it did."""

@@ -1,0 +1,1 @@
+"""Copies a snapshot while the next step runs. Start at ``copy_thread``."""

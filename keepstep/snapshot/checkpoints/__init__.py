@@ -1,0 +1,1 @@
+"""Reads and exports checkpoints without a framework. Start at ``contents``."""

@@ -1,0 +1,190 @@
+"""Writes a tree of stored arrays in the formats of other programs, one array at a time.
+
+The result gets its final name only when it is complete.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import os
+import shutil
+import tempfile
+import uuid
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from keepstep.compat import HAS_DIR_FD
+from keepstep.snapshot.checkpoints.consolidation import dotted
+from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning, StoredArray
+from keepstep.snapshot.checkpoints.lora import BASE, LoraAdapter
+from keepstep.snapshot.formats.layout import lay_out
+from keepstep.state.tree import SAFETENSORS_TYPES, StateError, bytes_node, safetensors_type
+
+Read = Callable[[StoredArray], memoryview]
+VALUES = "keepstep:values"  # in the metadata of a safetensors file: JSON with all that is not an array
+_TORCH_TYPES = {code: name for name, code in SAFETENSORS_TYPES.items()}
+
+
+def target_of(path: Path, part: str, format: str) -> Path:
+    """Return the file or folder that an export to ``path`` creates. Raises StateError if it cannot work."""
+    if format not in WRITERS:
+        raise StateError(f"format: must be {' or '.join(WRITERS)}, not {format!r}")
+    if format == "safetensors":
+        return path / f"{part}.safetensors" if path.is_dir() else path
+    if format == "dcp" and find_spec("torch") is None:
+        raise StateError("format: dcp needs PyTorch on this machine. Install keepstep[torch], or use the format safetensors")
+    if path.exists() and (not path.is_dir() or any(path.iterdir())):
+        raise StateError(f"{path} exists already, and {format} needs a new or empty folder. Choose another path")
+    return path.resolve()
+
+
+@contextmanager
+def scratch_beside(target: Path) -> Iterator[Path]:
+    """Yield a hidden, temporary folder on the file system of ``target``."""
+    folder = target.with_name(f".{target.name}.{uuid.uuid4().hex[:8]}.part")
+    folder.mkdir(mode=0o700, parents=True)
+    with _hold_new_folder(folder) if HAS_DIR_FD else nullcontext(folder) as held:
+        try:
+            yield held
+        finally:
+            shutil.rmtree(f"{held}/.", ignore_errors=True)
+            with suppress(OSError):
+                folder.rmdir()
+
+
+@contextmanager
+def _hold_new_folder(folder: Path) -> Iterator[Path]:
+    """Yield a path that stays in ``folder``, even if a job that can write above it swaps it. That needs Linux. Raises OSError."""
+    handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        by_handle = Path(f"/proc/self/fd/{handle}")
+        held = by_handle if by_handle.exists() else folder
+        if os.listdir(handle) or os.fstat(handle).st_uid != _find_own_uid(held):
+            raise PermissionError(f"another user has replaced {folder}. Export into a folder of your own")
+        yield held
+    finally:
+        os.close(handle)
+
+
+def _find_own_uid(folder: Path) -> int:
+    """Return the owner of our new files in ``folder``. A network file system may map us to another user."""
+    with tempfile.TemporaryFile(dir=folder) as file:
+        return os.fstat(file.fileno()).st_uid
+
+
+def export(tree: Any, read: Read, target: Path, format: str) -> None:
+    """``tree`` is a LoraAdapter for the format peft. Raises StateError, OSError."""
+    with scratch_beside(target) as scratch:
+        WRITERS[format](tree, read, scratch / "result")
+        os.replace(scratch / "result", target)
+    if adapter := next((name for name, _ in flat(tree) if name.startswith(BASE)), None):
+        text = f"this is a PEFT model, with names such as {adapter}. from_pretrained cannot read it. For LoRA, use the format peft"
+        warnings.warn(text, CheckpointWarning, stacklevel=1)
+
+
+def flat(tree: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[str, Any]]:
+    """Yield (dotted name, value) for each array, and for each largest branch without arrays."""
+    if isinstance(tree, dict | list | tuple) and (not path or _has_arrays(tree)):
+        for key, value in tree.items() if isinstance(tree, dict) else enumerate(tree):
+            yield from flat(value, (*path, key))
+    else:
+        yield dotted(path), tree
+
+
+def with_arrays(tree: Any, make: Callable[[StoredArray], Any]) -> Any:
+    """Return a copy of the tree with ``make(array)`` in place of each array."""
+    if isinstance(tree, dict):
+        return type(tree)({key: with_arrays(value, make) for key, value in tree.items()})
+    if isinstance(tree, list | tuple):
+        return type(tree)(with_arrays(value, make) for value in tree)
+    return make(tree) if isinstance(tree, StoredArray) else tree
+
+
+def as_tensor(data: memoryview, dtype: str, shape: tuple[int, ...]) -> Any:
+    """Return a torch tensor that uses the memory of ``data``."""
+    import torch
+
+    kind = getattr(torch, dtype)
+    return torch.frombuffer(data, dtype=kind).view(shape) if len(data) else torch.empty(shape, dtype=kind)
+
+
+def _has_arrays(tree: Any) -> bool:
+    if isinstance(tree, dict | list | tuple):
+        return any(map(_has_arrays, tree.values() if isinstance(tree, dict) else tree))
+    return isinstance(tree, StoredArray)
+
+
+def _type_code(array: StoredArray) -> str:
+    if (code := safetensors_type(array.spec)) is None:
+        raise StateError(f"cannot export {array.spec.path}, because it has the type {array.spec.dtype}. Read it with keepstep.load")
+    return code
+
+
+def _write_safetensors(tree: Any, read: Read, path: Path) -> None:
+    entries = list(flat(tree))
+    if len(dict(entries)) < len(entries):
+        raise StateError("two values of this part would get the same dotted name. Read it with keepstep.load")
+    arrays = [(name, value) for name, value in entries if isinstance(value, StoredArray) and _type_code(value)]
+    values = {name: value for name, value in entries if not isinstance(value, StoredArray)}
+    if not arrays:
+        raise StateError("this part has no arrays, and safetensors holds nothing else. Read it with keepstep.load")
+    metadata = {"format": "pt" if arrays[0][1].spec.kind == "torch" else "np"}  # transformers looks for it
+    if values:
+        metadata[VALUES] = json.dumps(values, default=bytes_node)
+        warnings.warn(
+            f"{len(values)} values are not arrays, such as {min(values)}. They are in the file's metadata", CheckpointWarning, stacklevel=1
+        )
+    layout = lay_out([replace(array.spec, path=name) for name, array in arrays], metadata)
+    with path.open("wb") as file:
+        file.write(layout.prefix)
+        for index in sorted(range(len(arrays)), key=layout.offsets.__getitem__):
+            file.write(read(arrays[index][1]))
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def _write_dcp(tree: Any, read: Read, path: Path) -> None:
+    import torch
+    import torch.distributed.checkpoint as dcp
+
+    arrays: dict[int, StoredArray] = {}
+
+    def placeholder(array: StoredArray) -> Any:
+        tensor = torch.empty(array.spec.shape, dtype=getattr(torch, _TORCH_TYPES[_type_code(array)]), device="meta")
+        arrays[id(tensor)] = array
+        return tensor
+
+    class Planner(dcp.DefaultSavePlanner):  # type: ignore[misc]
+        def resolve_data(self, item: Any) -> Any:
+            if (array := arrays.get(id(self.state_dict[item.index.fqn]))) is None:
+                return super().resolve_data(item)
+            return as_tensor(read(array), _TORCH_TYPES[_type_code(array)], array.spec.shape)
+
+    # With one file for all tensors, torch would hold them in memory until the end.
+    writer = dcp.FileSystemWriter(path, single_file_per_rank=False, per_thread_copy_ahead=0)
+    save = dcp.save if "no_dist" in inspect.signature(dcp.save).parameters else dcp.save_state_dict  # the latter for torch 2.6
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "torch.distributed is ")  # "disabled": we want a single process
+            warnings.filterwarnings("ignore", "`save_state_dict` is deprecated")
+            save(with_arrays(tree, placeholder), storage_writer=writer, planner=Planner(), no_dist=True)
+    except dcp.CheckpointException as error:
+        raise error.failures[0][0] from None
+
+
+def _write_peft(adapter: LoraAdapter, read: Read, path: Path) -> None:
+    path.mkdir()
+    _write_safetensors(adapter.weights, read, path / "adapter_model.safetensors")
+    (path / "adapter_config.json").write_text(json.dumps(adapter.config, indent=2))
+    if names := adapter.left_out:
+        text = f"{len(names)} values are outside the PEFT model, such as {names[0]}. To get them, use the format safetensors"
+        warnings.warn(text, CheckpointWarning, stacklevel=1)
+
+
+WRITERS: dict[str, Callable[[Any, Read, Path], None]] = {"safetensors": _write_safetensors, "dcp": _write_dcp, "peft": _write_peft}

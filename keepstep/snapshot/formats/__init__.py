@@ -1,0 +1,1 @@
+"""The byte formats of snapshot slots and checkpoint files. Start at ``slots``."""

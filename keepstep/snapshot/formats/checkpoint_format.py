@@ -1,0 +1,273 @@
+"""The format of a checkpoint in storage. PURE.
+
+``<storage>/checkpoints/step-<12 digits>.a<attempt>.g<generation>/`` has ``shared-<node>.safetensors`` (this node's part of the arrays that
+all ranks share), ``rank-<r>.safetensors`` (the state of one rank) and ``manifest.json``, written last and with its own checksum. A folder
+without it is not a checkpoint. The manifest only lists the files. Each file describes itself in its index: see ``file_index``.
+
+A file's frozen arrays may be in ``<storage>/checkpoints/frozen/frozen-<checksums>.safetensors`` instead, which checkpoints share. Readers
+look in the checkpoint's folder first, because a download has it there.
+
+Checkpoints sort by attempt, then generation, then step. So a replaced attempt that still writes never supersedes a later one.
+
+A base checkpoint, ``base-step-...``, has a state from just before the newest one. The next attempt repeats a step from it to verify its
+resume, and then removes it. Its name keeps it out of all lists of checkpoints.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import xxhash
+
+from keepstep.state.rank_local import OwnState
+from keepstep.state.tree import StateError, unflatten
+
+FORMAT = 3  # the newest. Only checkpoints with separate replicas need it
+USUAL_FORMAT = 2
+FOLDER = "checkpoints"
+FROZEN = "frozen"  # folder next to those of the checkpoints
+BASE_PREFIX = "base-"
+MANIFEST = "manifest.json"
+COMMITTED = "committed"  # file next to the folders, written once after the first manifest
+PINNED = "pinned"  # file in a checkpoint's folder that protects it from retention
+LARGEST_MANIFEST = 128 << 20  # bytes; parsing needs 20 times as much memory
+MOST_RANKS = 1 << 16
+CHANGED_MANIFEST = "the manifest does not match its checksum, so its bytes were changed"
+
+_NAME = re.compile(r"step-(\d{12})\.a(\d{1,9})\.g(\d{1,9})")
+_FILE = re.compile(r"((shared|rank)-[0-9]{1,9}|frozen-[0-9a-f]{32})\.safetensors")
+_JOB_ID = re.compile(r"[\w.-]{0,64}", re.ASCII)
+_LARGEST_FILE, _LATEST = 1 << 46, 1 << 37  # bytes; Unix seconds, in the year 6325
+
+
+class IncompatibleCheckpoint(StateError):
+    """The checkpoint is intact, but does not suit this version or number of ranks."""
+
+
+@dataclass(frozen=True)
+class FileEntry:
+    """Checksums have 16 hex digits. The index is the end of the file. Format 1 has only the first three fields."""
+
+    name: str
+    bytes: int
+    xxh3: str
+    node: int = 0  # that wrote it
+    index_bytes: int = 0
+    index_xxh3: str = ""
+
+
+@dataclass(frozen=True)
+class SavedTree:
+    """A skeleton (see snapshot.tree) and its arrays, as rows of [path, kind, dtype, shape, bytes]."""
+
+    skeleton: Any
+    leaves: list[list[Any]]
+
+
+@dataclass(frozen=True)
+class NodeShare:
+    """What one node wrote. Its size depends neither on the number of nodes nor on the number of arrays."""
+
+    node_index: int
+    node_count: int
+    ranks: list[int]
+    files: list[FileEntry]
+    shared_xxh3: str  # of the description of the state that must be equal on all ranks
+    finite: bool = True
+    elastic: bool = False
+    nan_bytes: int = 0  # size of the current stage's arrays that contain NaN
+    replica_xxh3: str = ""  # of the block checksums of all shared arrays on this node
+    has_digests: bool = False  # its ranks have published digests of their replicas at this step
+    format: int = USUAL_FORMAT  # that a reader of its files must know
+    stage_bytes: int = 0  # size of all arrays of the current stage
+
+
+@dataclass(frozen=True)
+class InlineTrees:
+    """The descriptions in a manifest of format 1. Keys of ``own`` are ranks as strings. ``where`` maps shared arrays to file names."""
+
+    shared: SavedTree
+    own: dict[str, SavedTree]
+    where: dict[str, str]
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """Times are in Unix seconds."""
+
+    job_id: str
+    attempt: int
+    generation: int
+    step: int
+    world_size: int
+    nodes: list[list[int]]  # the ranks of each node
+    started_at: float
+    committed_at: float
+    files: list[FileEntry]
+    finite: bool = True  # False if a rank's metrics had stayed NaN or infinite
+    ruined: bool = False  # True if NaN has spread through the arrays
+    elastic: bool = False  # in format 1, only ``inline`` has this fact
+    format: int = USUAL_FORMAT
+    inline: InlineTrees | None = None
+
+    def allows_elastic(self) -> bool:
+        """Whether the scripts of all ranks passed elastic=True. Raises StateError."""
+        return self.elastic if self.inline is None else allows_elastic(self.inline.own.values())
+
+
+def folder_name(step: int, attempt: int, generation: int, is_base: bool = False) -> str:
+    prefix = BASE_PREFIX if is_base else ""
+    return f"{prefix}step-{step:012d}.a{attempt}.g{generation}"
+
+
+def parse_name(name: str) -> tuple[int, int, int] | None:
+    """Return (step, attempt, generation), or None for any other folder."""
+    match = _NAME.fullmatch(name)
+    return (int(match[1]), int(match[2]), int(match[3])) if match else None
+
+
+def parse_base_name(url: str) -> tuple[int, int, int] | None:
+    """Return (step, attempt, generation) for the name or URL of a base checkpoint, else None."""
+    name = url.rpartition("/")[2]
+    return parse_name(name.removeprefix(BASE_PREFIX)) if name.startswith(BASE_PREFIX) else None
+
+
+def age_key(step: int, attempt: int, generation: int) -> tuple[int, int, int]:
+    """Return a sort key, oldest first."""
+    return attempt, generation, step
+
+
+def shared_file(node_index: int) -> str:
+    return f"shared-{node_index}.safetensors"
+
+
+def rank_file(rank: int) -> str:
+    return f"rank-{rank}.safetensors"
+
+
+def frozen_file(xxh3: str, index_xxh3: str) -> str:
+    return f"{FROZEN}-{xxh3}{index_xxh3}.safetensors"
+
+
+def is_frozen(name: str) -> bool:
+    return name.startswith(FROZEN)
+
+
+def frozen_is_missing(name: str) -> StateError:
+    return StateError(
+        f"{name} is missing. It has the frozen arrays, which a job stores once, in the folder {FROZEN}/ beside its checkpoints. "
+        "Copy that folder along with the checkpoint's, or use a tar from `keepstep checkpoints download`, which is complete"
+    )
+
+
+def merge(shares: Sequence[NodeShare], world_size: int) -> tuple[list[list[int]], list[FileEntry]]:
+    """Combine the shares of all nodes into (the ranks of each node, all files).
+
+    Raises StateError if a rank or a node is missing, or if nodes disagree."""
+    ordered = sorted(shares, key=lambda s: s.node_index)
+    ranks = sorted(rank for share in ordered for rank in share.ranks)
+    if ranks != list(range(world_size)):
+        raise StateError(f"the nodes saved ranks {ranks if len(ranks) < 20 else _gaps(ranks)}, but the group has {world_size} ranks")
+    for index, share in enumerate(ordered):
+        if (share.node_index, share.node_count) != (index, len(ordered)):  # then some shared arrays may have had no writer
+            raise StateError(f"{len(ordered)} nodes saved a share, but one did so as node {share.node_index} of {share.node_count}")
+        if share.shared_xxh3 != ordered[0].shared_xxh3:
+            raise StateError(f"nodes 0 and {index} differ in a part that must be equal on all ranks")
+    files = {file.name: file for share in ordered for file in share.files}  # ranks with equal frozen arrays name the same file
+    return [share.ranks for share in ordered], list(files.values())
+
+
+def _gaps(ranks: Sequence[int]) -> str:
+    return f"{ranks[0]} to {ranks[-1]}, {len(ranks)} in all"
+
+
+def is_finite(own: Iterable[SavedTree]) -> bool:
+    """Whether no rank recorded lasting NaN or infinite metrics in its own state."""
+    return not any(without_arrays(tree).nonfinite_since for tree in own)
+
+
+def allows_elastic(own: Iterable[SavedTree]) -> bool:
+    """Whether the scripts of all ranks passed elastic=True."""
+    return all(without_arrays(tree).elastic is True for tree in own)
+
+
+def without_arrays(own: SavedTree) -> OwnState:
+    """Return a rank's own state, with None for each array."""
+    tree = unflatten(own.skeleton, [None] * len(own.leaves))
+    return OwnState.from_tree(tree if isinstance(tree, dict) else {})
+
+
+def manifest_bytes(manifest: Manifest) -> bytes:
+    fields = {name: value for name, value in vars(manifest).items() if name != "inline"}
+    body = _canonical(fields | {"files": [vars(file) for file in manifest.files]})
+    return b'{"xxh3":"' + xxhash.xxh3_64_hexdigest(body).encode() + b'","manifest":' + body + b"}\n"
+
+
+def parse_manifest(data: bytes) -> Manifest:
+    """Parse a manifest. Do not trust it, because a job can write there. Raises StateError if it is damaged, forged or too new."""
+    try:
+        outer = json.loads(data.decode())
+        body = outer["manifest"]
+        check_format(body["format"])
+        check_file_count(len(body["files"]))  # first, because the other checks are slow
+        if xxhash.xxh3_64_hexdigest(_canonical(body)) != outer["xxh3"]:
+            raise StateError(CHANGED_MANIFEST)
+        fields = dict(body)
+        fields["files"] = [FileEntry(**entry) for entry in body["files"]]
+        inline = None
+        if body["format"] == 1:
+            own = {rank: SavedTree(**tree) for rank, tree in fields.pop("own").items()}
+            inline = InlineTrees(SavedTree(**fields.pop("shared")), own, fields.pop("where"))
+        manifest = Manifest(**fields, inline=inline)
+        check_plausible(manifest)
+        return manifest
+    except (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError) as error:
+        raise StateError(f"cannot read the manifest: {error!a:.200}") from error
+
+
+def check_format(number: int) -> None:
+    if number > FORMAT:
+        raise IncompatibleCheckpoint(f"the manifest has format {number}, but this version reads only up to {FORMAT}. Use a newer KeepStep")
+
+
+def check_file_count(count: int) -> None:
+    if count > 2 * MOST_RANKS:
+        raise StateError(f"the manifest names {count} files, but KeepStep never writes more than {2 * MOST_RANKS}")
+
+
+def check_plausible(manifest: Manifest) -> None:
+    if not _is_plausible(manifest):
+        raise StateError("the manifest has file names or numbers that KeepStep never writes, so another program created it")
+
+
+def _is_plausible(manifest: Manifest) -> bool:
+    """Whether KeepStep can have written it: our own file names, and numbers that fit the database. May raise TypeError."""
+    names = {file.name for file in manifest.files}
+    of_files = (number for file in manifest.files for number in (file.bytes, file.node, file.index_bytes))
+    numbers = (manifest.attempt, manifest.generation, manifest.step, *of_files)
+    return (
+        manifest.format in (1, USUAL_FORMAT, FORMAT)
+        and _JOB_ID.fullmatch(manifest.job_id) is not None
+        and max(manifest.attempt, manifest.generation) < 10**9
+        and sum(file.bytes for file in manifest.files) < 1 << 62
+        and len(names) == len(manifest.files)
+        and all(type(file.xxh3) is type(file.index_xxh3) is str for file in manifest.files)
+        and all(_FILE.fullmatch(name) for name in names)
+        and (manifest.inline is None or names.issuperset(manifest.inline.where.values()))
+        and (manifest.inline is None or all(type(tree.leaves) is list for tree in manifest.inline.own.values()))
+        and all(type(number) is int and 0 <= number < _LARGEST_FILE for number in numbers)
+        and all(file.index_bytes <= min(file.bytes, LARGEST_MANIFEST) for file in manifest.files)
+        and type(manifest.world_size) is int
+        and 0 < manifest.world_size <= MOST_RANKS
+        and 0 <= manifest.started_at <= _LATEST
+        and 0 <= manifest.committed_at <= _LATEST
+        and all(isinstance(flag, bool) for flag in (manifest.finite, manifest.ruined, manifest.elastic))
+    )
+
+
+def _canonical(body: Any) -> bytes:
+    return json.dumps(body, sort_keys=True, separators=(",", ":")).encode()

@@ -1,0 +1,371 @@
+"""A rank's snapshot slots in shared memory: their format, and how agents read them.
+
+A slot is a file ``snap-<rank>-<slot>``: [4096-byte header][shared arrays][own arrays][shared description][own description]. Arrays are a
+safetensors image. A description has the checksums of the image's blocks, then JSON, and the header has the description's checksum. The
+shared part is this rank's portion of the state that is equal on all ranks. A replica from another node can replace it alone.
+
+- The writer sets WRITING first and COMPLETE last. Readers use only complete slots, so a writer killed in between does no harm.
+- Only the rank writes a slot, except that an agent may change ``pinned`` and set ``state`` to INVALID. It also completes
+  and repairs slots, before the rank has restored.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import mmap
+import os
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property, lru_cache
+from pathlib import Path
+from typing import Any
+
+import xxhash
+
+from keepstep.compat import StrEnum
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.snapshot.formats.blocks import BLOCK, matches, sums_size
+from keepstep.snapshot.formats.checkpoint_format import SavedTree
+from keepstep.snapshot.formats.layout import extents
+from keepstep.state.tree import StateError, fill
+
+MAGIC = b"KEEPSNAP"
+VERSION = 4
+HEADER = 4096
+SLOTS = 3
+
+EMPTY, WRITING, COMPLETE, INVALID, OWN_ONLY = range(5)  # OWN_ONLY: a finished copy without the shared part
+
+# magic, version, the fields of Header, xxh3 of the header
+_HEADER = struct.Struct("<8sIIIIIQQQQQQQQQ?Q")
+PACKED_HEADER = _HEADER.size
+AT_STATE = 12
+AT_PINNED = 16
+_WORD = struct.Struct("<I")
+_CHECK = struct.Struct("<Q")
+_AT_CHECK = _HEADER.size - _CHECK.size
+
+
+class Part(StrEnum):
+    SHARED = "shared"
+    OWN = "own"
+
+
+@dataclass(frozen=True)
+class StoredSnapshot:
+    """A complete snapshot of one rank. Another node's replica can replace an invalid shared part. Unverified parts count as valid."""
+
+    rank: int
+    step: int
+    generation: int
+    slot: int
+    pinned: bool
+    shared_valid: bool
+    own_valid: bool
+    problem: str | None = None
+    verified: bool = True
+
+    @property
+    def valid(self) -> bool:
+        return self.shared_valid and self.own_valid
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    """``*_arrays`` and ``*_text`` are the sizes in bytes of the safetensors images and descriptions.
+
+    ``sequence`` grows with each snapshot of the rank, across generations. ``sound`` means that the header matches its checksum, which
+    covers everything except ``state`` and ``pinned``. ``large``: the snapshot is safe only after a round of the agents, because it was
+    copied in the background or its own part is too large to send to the neighbor."""
+
+    state: int
+    pinned: bool
+    rank: int
+    world_size: int
+    step: int
+    generation: int
+    sequence: int
+    shared_arrays: int
+    own_arrays: int
+    shared_text: int
+    own_text: int
+    shared_xxh3: int
+    own_xxh3: int
+    large: bool = False
+    sound: bool = True
+
+    @property
+    def complete(self) -> bool:
+        return self.state == COMPLETE and self.sound
+
+    @property
+    def end(self) -> int:
+        """The number of bytes in use."""
+        return HEADER + self.shared_arrays + self.own_arrays + self.shared_text + self.own_text
+
+    @property
+    def own_bytes(self) -> int:
+        return self.own_arrays + self.own_text
+
+    def shared_sections(self) -> tuple[slice, slice]:
+        """Return the positions of the shared part's arrays and description in the file."""
+        text = HEADER + self.shared_arrays + self.own_arrays
+        return slice(HEADER, HEADER + self.shared_arrays), slice(text, text + self.shared_text)
+
+    def own_sections(self) -> tuple[slice, slice]:
+        start = HEADER + self.shared_arrays
+        return slice(start, start + self.own_arrays), slice(self.end - self.own_text, self.end)
+
+    def sections(self, part: Part) -> tuple[slice, slice]:
+        return self.shared_sections() if part is Part.SHARED else self.own_sections()
+
+    def checksum(self, part: Part) -> int:
+        return self.shared_xxh3 if part is Part.SHARED else self.own_xxh3
+
+    def pack(self) -> bytes:
+        fields = (self.rank, self.world_size, self.step, self.generation, self.sequence)
+        sizes = (self.shared_arrays, self.own_arrays, self.shared_text, self.own_text)
+        packed = _HEADER.pack(MAGIC, VERSION, self.state, self.pinned, *fields, *sizes, self.shared_xxh3, self.own_xxh3, self.large, 0)
+        return packed[:_AT_CHECK] + _CHECK.pack(_check(packed))
+
+
+NOTHING = Header(EMPTY, False, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
+
+
+@dataclass(frozen=True)
+class SlotPart:
+    """One part of a slot, parsed on first access. Its properties raise StateError if the bytes are invalid."""
+
+    name: str
+    image: memoryview
+    text: memoryview
+    _verified: set[int] = field(default_factory=set, init=False, repr=False, compare=False)  # starts of blocks
+
+    @property
+    def sums(self) -> memoryview:
+        """The checksums of the image's blocks."""
+        return self.text[: sums_size(len(self.image))]
+
+    def is_sound(self, checksum: int) -> bool:
+        """Verify every byte. ``checksum``: that of the description, from the header."""
+        return xxhash.xxh3_64_intdigest(self.text) == checksum and matches(self.image, self.sums)
+
+    def range_is_sound(self, start: int, size: int) -> bool:
+        """Verify the blocks that a range of the image touches, each only once. Verify the description first."""
+        for at in range(start - start % BLOCK, min(start + size, len(self.image)), BLOCK):
+            if at not in self._verified and not matches(self.image[at : at + BLOCK], self.sums, at):
+                return False
+            self._verified.add(at)
+        return True
+
+    @cached_property
+    def _described(self) -> Any:
+        try:
+            return json.loads(bytes(self.text[len(self.sums) :]))
+        except ValueError as error:
+            raise StateError(f"{self.name}: cannot read its description: {error}") from error
+
+    @cached_property
+    def tree(self) -> SavedTree:
+        try:
+            described = self._described
+            return SavedTree(fill(described["skeleton"], described["scalars"]), described["leaves"])
+        except (ValueError, KeyError, IndexError, TypeError, AttributeError) as error:
+            raise StateError(f"{self.name}: cannot read its description: {error}") from error
+
+    @cached_property
+    def arrays(self) -> dict[str, memoryview]:
+        """The arrays by path, tied ones included."""
+        return {path: self.image[start : start + size] for path, (start, size) in self.places.items()}
+
+    @cached_property
+    def places(self) -> dict[str, tuple[int, int]]:
+        """(start, size) of each of these arrays in the image, in bytes."""
+        found = extents(lambda at, size: self.image[at : at + size], len(self.image))
+        stored = {path: (start, end - start) for path, (start, end) in found.items()}
+        return stored | {path: stored[first] for path, first in self.tied.items() if first in stored}
+
+    @property
+    def tied(self) -> dict[str, str]:
+        """For each array that is the same tensor as an earlier one, the path of that one. Only the earlier one is in the image."""
+        return dict(self._described.get("tied", {}))
+
+    @property
+    def frozen(self) -> frozenset[str]:
+        """The paths of arrays that will probably never change; only checksums prove that. The own part lists those of both parts."""
+        return frozenset(self._described.get("frozen", ()))
+
+
+@dataclass(frozen=True)
+class SlotView:
+    shared: SlotPart
+    own: SlotPart
+
+    def part(self, part: Part) -> SlotPart:
+        return self.shared if part is Part.SHARED else self.own
+
+
+@lru_cache(maxsize=256)  # building a path takes longer than reading a header
+def slot_path(shm: Path, rank: int, slot: int) -> Path:
+    return NodeFiles(shm).snapshot(rank, slot)
+
+
+def copy_path(shm: Path, rank: int, step: int) -> Path:
+    """Return where a node keeps its copy of a snapshot."""
+    return slot_path(NodeFiles(shm).copies(step), rank, 0)
+
+
+def view_of(header: Header, data: memoryview) -> SlotView:
+    name = f"snapshot of rank {header.rank} at step {header.step}"
+    return SlotView(*(SlotPart(name, data[image], data[text]) for image, text in (header.shared_sections(), header.own_sections())))
+
+
+def read_header(path: Path) -> Header | None:
+    """Return None if the slot does not exist or has another format."""
+    try:
+        fd = os.open(path, os.O_RDONLY)
+    except FileNotFoundError:
+        return None
+    try:
+        return _parse_known_header(os.pread(fd, _HEADER.size, 0))
+    finally:
+        os.close(fd)
+
+
+def parse_header(data: bytes) -> Header | None:
+    if len(data) < _HEADER.size:
+        return None
+    magic, version, state, pinned, *fields = _HEADER.unpack_from(data)
+    if magic != MAGIC or version != VERSION:
+        return None
+    fields[-1] = fields[-1] == _check(data[: _HEADER.size])
+    return Header(state, bool(pinned), *fields)
+
+
+_parse_known_header = lru_cache(maxsize=64)(parse_header)  # agents read the same bytes again and again
+
+
+def holdings(shm: Path, ranks: Sequence[int], verify: bool | Callable[[Header], bool]) -> list[StoredSnapshot]:
+    """Return the complete snapshots of ``ranks``. ``verify``: whether to check every byte, of all or of a given one."""
+    found = []
+    for rank, slot, path, header in headers(shm, ranks):
+        if header.state == COMPLETE:
+            verified = not header.sound or (verify(header) if callable(verify) else verify)
+            shared, own = _problems(path, header) if verified else (None, None)
+            problem = "; ".join(dict.fromkeys(p for p in (shared, own) if p)) or None
+            valid = (shared is None, own is None)
+            found.append(StoredSnapshot(rank, header.step, header.generation, slot, header.pinned, *valid, problem, verified))
+    return found
+
+
+def discard_newer(shm: Path, ranks: Sequence[int], step: int) -> None:
+    """Invalidate all snapshots newer than ``step``. Call it while no rank runs, before a generation restores ``step``."""
+    for _, _, path, header in headers(shm, ranks):
+        if header.step > step or header.state == WRITING or not header.sound:
+            _put(path, AT_STATE, INVALID)
+            _put(path, AT_PINNED, 0)
+
+
+def invalidate(shm: Path, rank: int, step: int) -> bool:
+    """Mark a damaged snapshot, so that it is never used. Return False if it no longer exists."""
+    paths = [path for _, _, path, header in headers(shm, [rank]) if header.complete and header.step == step]
+    for path in paths:
+        _put(path, AT_STATE, INVALID)
+        _put(path, AT_PINNED, 0)
+    return bool(paths)
+
+
+def pin(shm: Path, ranks: Sequence[int], step: int) -> None:
+    """Keep ranks from overwriting the snapshots of ``step``. Call it before they restore."""
+    for _, _, path, header in headers(shm, ranks):
+        if header.complete and header.step == step:
+            _put(path, AT_PINNED, 1)
+
+
+def unpin(shm: Path, ranks: Sequence[int], step: int) -> None:
+    """Allow ranks to overwrite the snapshots of ``step``."""
+    for _, _, path, header in headers(shm, ranks):
+        if header.pinned and header.step == step:
+            _put(path, AT_PINNED, 0)
+
+
+def pinned_steps(shm: Path, ranks: Sequence[int]) -> dict[int, int | None]:
+    """Return the oldest pinned step of each rank, or None. It takes a few microseconds per rank."""
+    steps: dict[int, int | None] = dict.fromkeys(ranks)
+    for rank, _, _, header in headers(shm, ranks):
+        if header.complete and header.pinned:
+            known = steps[rank]
+            steps[rank] = header.step if known is None else min(known, header.step)
+    return steps
+
+
+@contextlib.contextmanager
+def open_slot(shm: Path, rank: int, step: int) -> Iterator[SlotView]:
+    """Open the complete snapshot of ``step``. Raises StateError if it does not exist, or was overwritten while being read."""
+    for _, _, path, header in headers(shm, [rank]):
+        if header.complete and header.step == step:
+            with map_slot(path, header) as data:
+                yield view_of(header, data)
+            now = read_header(path)
+            if now is None or (now.sequence, now.state) != (header.sequence, COMPLETE):
+                raise StateError(f"snapshot of rank {rank} at step {step} was overwritten while it was read. Restart from an older state")
+            return
+    raise StateError(f"{shm} has no complete snapshot of rank {rank} at step {step}")
+
+
+def frozen_in(shm: Path, rank: int, step: int) -> frozenset[str]:
+    """Return the paths that a snapshot lists as frozen. Empty if it cannot be read."""
+    with contextlib.suppress(StateError, OSError), open_slot(shm, rank, step) as slot:
+        return slot.own.frozen
+    return frozenset()
+
+
+def headers(shm: Path, ranks: Sequence[int]) -> Iterator[tuple[int, int, Path, Header]]:
+    """Yield (rank, slot, file, header). A file that belongs to another rank is not sound."""
+    for rank in ranks:
+        for slot in range(SLOTS):
+            path = slot_path(shm, rank, slot)
+            header = read_header(path)
+            if header is not None:
+                yield rank, slot, path, header if header.rank == rank else replace(header, sound=False)
+
+
+def _problems(path: Path, header: Header) -> tuple[str | None, str | None]:
+    """Verify checksums. Return the problems of (the shared part, the own part), or None for each."""
+    if not header.sound:
+        return (f"{path.name}: the header has a wrong checksum or rank, so the file was changed",) * 2
+    try:
+        with map_slot(path, header) as data:
+            sound = [view_of(header, data).part(part).is_sound(header.checksum(part)) for part in Part]
+    except StateError as error:
+        return (str(error),) * 2
+    shared, own = (
+        None if good else f"{path.name}: wrong checksum in the {part} part of step {header.step}, so its bytes were changed"
+        for part, good in zip(Part, sound, strict=True)
+    )
+    return shared, own
+
+
+def _check(packed: bytes) -> int:
+    """Return the checksum of the header fields that only the writer sets."""
+    return xxhash.xxh3_64_intdigest(packed[:AT_STATE] + packed[AT_PINNED + _WORD.size : _AT_CHECK])
+
+
+@contextlib.contextmanager
+def map_slot(path: Path, header: Header, access: int = mmap.ACCESS_READ) -> Iterator[memoryview]:
+    with open(path, "rb") as file:
+        size = os.fstat(file.fileno()).st_size
+        if size < header.end:
+            raise StateError(f"{path.name}: the file was truncated to {size} bytes; its header says {header.end}")
+        # Closed automatically with its last view.
+        yield memoryview(mmap.mmap(file.fileno(), header.end, access=access))
+
+
+def _put(path: Path, at: int, value: int) -> None:
+    fd = os.open(path, os.O_WRONLY)
+    try:
+        os.pwrite(fd, _WORD.pack(value), at)
+    finally:
+        os.close(fd)

@@ -1,0 +1,126 @@
+"""How a rank reads the state of old ranks that other nodes keep after a resize. It asks its agent, over a Unix socket.
+
+A request is one line of JSON: a folder of copies, and a list of ``Piece``. The answer has one frame for each piece, or ends with an error.
+A frame has its own checksum, from the node that verified the bytes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+import struct
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import xxhash
+
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.snapshot.formats.layout import specs_from_json
+from keepstep.snapshot.formats.slots import COMPLETE, OWN_ONLY, Header, SlotPart, read_header
+from keepstep.state.saved_arrays import Range, SavedArray
+from keepstep.state.shards import SCATTERED
+from keepstep.state.tree import StateError, StateUnavailable, unflatten
+
+Piece = tuple[int, str, int, int]  # an old rank, then a Range of its own part
+DESCRIPTION = Range("", 0, 0)  # stands for the result of ``describe``
+SUMMARY = Range("", 1, 0)  # stands for a ``resize_summary.Summary``
+FRAME = struct.Struct("<?QQ")  # whether it is the text of an error, its size, its xxh3
+SHARED_FILE = "shared"  # in a staged checkpoint
+
+
+def copies_in(shm: Path, folder: str, world_size: int | None) -> dict[Path, Header]:
+    """Return the finished files in a folder of copies or a staged checkpoint, or in the links to it. Raises OSError."""
+    held = NodeFiles(shm).held(folder)
+    paths = {path.name: path for place in (held, shm / folder) for path in sorted(place.glob("*"))}
+    found = {path: header for path in paths.values() if (header := read_header(path)) and header.sound}
+    return {path: each for path, each in found.items() if each.state in (COMPLETE, OWN_ONLY) and world_size in (None, each.world_size)}
+
+
+def own_parts(copies: dict[Path, Header]) -> dict[int, tuple[Path, Header]]:
+    return {header.rank: (path, header) for path, header in copies.items() if path.name != SHARED_FILE}
+
+
+def compared_paths(part: SlotPart) -> list[str]:
+    """Return the arrays that a resize may compare between ranks: all but shards."""
+    return [path for path in part.arrays if "/pieces/" not in path and f"/{SCATTERED}/" not in path]
+
+
+def _digests(part: SlotPart) -> dict[str, int]:
+    """Return the checksums with which a resize compares arrays."""
+    arrays = part.arrays
+    return {path: xxhash.xxh3_64_intdigest(arrays[path]) for path in compared_paths(part)}
+
+
+def describe(part: SlotPart) -> bytes:
+    return json.dumps([part.tree.skeleton, part.tree.leaves, _digests(part)], separators=(",", ":")).encode()
+
+
+def described_tree(description: bytes, holder: Any) -> Any:
+    """Return the tree for a result of ``describe``. ``holder`` may be None if no array will be read. Raises StateError."""
+    skeleton, rows, digests = json.loads(description)
+    return unflatten(skeleton, [SavedArray(spec, holder, digests.get(spec.path)) for spec in specs_from_json(rows)])
+
+
+def frame_of(data: bytes | memoryview, is_error: bool = False) -> bytes:
+    """Return what comes before ``data``."""
+    return FRAME.pack(is_error, len(data), xxhash.xxh3_64_intdigest(data))
+
+
+@contextlib.contextmanager
+def socket_path(shm: Path) -> Iterator[str]:
+    """Yield a path of the agent's socket that fits the limit of 107 bytes. Raises OSError."""
+    folder = os.open(shm, os.O_PATH)
+    try:
+        yield f"/proc/self/fd/{folder}/{NodeFiles(shm).pieces().name}"
+    finally:
+        os.close(folder)
+
+
+@dataclass(frozen=True)
+class Elsewhere:
+    """The copies in ``folder`` of the job's other nodes."""
+
+    shm: Path
+    folder: str
+
+    def ask(self, pieces: Sequence[Piece]) -> Iterator[memoryview]:
+        """Yield the verified bytes of each piece, valid until the next one. Raises StateUnavailable."""
+        try:
+            with socket.socket(socket.AF_UNIX) as connection:
+                with socket_path(self.shm) as path:
+                    connection.connect(path)
+                connection.sendall(json.dumps([self.folder, pieces]).encode() + b"\n", socket.MSG_NOSIGNAL)
+                with connection.makefile("rb") as stream:
+                    yield from _frames(stream, len(pieces))
+        except (StateError, OSError) as error:
+            raise StateUnavailable(f"restore: cannot read the state that other nodes keep: {error}") from error
+
+
+def _frames(stream: BinaryIO, count: int) -> Iterator[memoryview]:
+    buffer = memoryview(bytearray())
+    for _ in range(count):
+        if len(head := stream.read(FRAME.size)) < FRAME.size:
+            raise StateError("the agent closed the connection")
+        is_error, size, checksum = FRAME.unpack(head)
+        if size > len(buffer):
+            buffer = memoryview(bytearray(size))
+        if stream.readinto(data := buffer[:size]) < size or xxhash.xxh3_64_intdigest(data) != checksum:  # type: ignore[attr-defined]
+            raise StateError("it was damaged or cut short during the transfer")
+        if is_error:
+            raise StateError(bytes(data).decode(errors="replace"))
+        yield data
+
+
+@dataclass(frozen=True)
+class OldRank:
+    """Holds the own arrays of an old rank that another node keeps."""
+
+    elsewhere: Elsewhere
+    rank: int
+
+    def read(self, ranges: Sequence[Range]) -> Iterator[memoryview]:
+        return self.elsewhere.ask([(self.rank, *wanted) for wanted in ranges])

@@ -1,0 +1,165 @@
+"""Copies tensors from accelerators into a slot, with one wait for all of them. That needs page-locked memory, which CUDA calls pinned."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import mmap
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Iterable, Sequence
+from functools import cache
+from typing import Any
+
+from keepstep.accelerators import vendors
+from keepstep.accelerators.torch_build import accelerator_type
+from keepstep.snapshot.transfer.host_copy import Copier
+
+Parts = Iterable[tuple[Sequence[Any], Copier]]  # (arrays, their copier)
+POLL_S = 0.002
+NOT_LOCKED = (
+    "keepstep: Cannot page-lock the memory of snapshots ({problem}). Snapshots still work, but pause training for longer. "
+    "Check the node's free memory and its limit for locked memory (`ulimit -l`)"
+)
+
+
+def devices_of(arrays: Sequence[Any]) -> set[Any]:
+    """Return the accelerators that hold any of the arrays."""
+    if (kind := accelerator_type()) is None:
+        return set()
+    return {device for device in {array.device for array in arrays if not getattr(array, "is_cpu", True)} if device.type == kind}
+
+
+def any_pinned(arrays: Sequence[Any]) -> bool:
+    """Whether a tensor is in pinned host memory, which a copy from a device may still be filling."""
+    return any(array.is_pinned() for array in arrays if getattr(array, "is_cpu", False))
+
+
+def download(parts: Parts, devices: set[Any], is_locked: bool) -> list[Any]:
+    """Copy the tensors on ``devices``, and wait. Return the arrays of all parts, with targets instead of those."""
+    torch = sys.modules["torch"]
+    for device in devices:
+        torch.accelerator.synchronize(device)  # the script may still write on streams that we don't know
+    with torch.no_grad():
+        result = _queue(parts, devices, is_locked)
+    for device in devices:
+        torch.accelerator.synchronize(device)
+    return result
+
+
+def _queue(parts: Parts, devices: set[Any], is_locked: bool) -> list[Any]:
+    result: list[Any] = []
+    for arrays, copier in parts:
+        first = len(result)
+        result += arrays
+        for i, target in copier.missing(arrays).items():
+            if getattr(arrays[i], "device", None) in devices:
+                # torch would apply a pending negation on the host, before the bytes arrive.
+                result[first + i] = target.copy_(arrays[i].resolve_neg().resolve_conj(), non_blocking=is_locked)
+    return result
+
+
+class SideDownload:
+    """A download that another thread queues on side streams, after all that the creating thread has queued so far.
+
+    ``holds`` has two timed events for each stream that had to wait for it."""
+
+    def __init__(self, devices: set[Any]) -> None:
+        self._torch = sys.modules["torch"]
+        self._ready = {device: self._torch.accelerator.current_stream(device).record_event() for device in devices}
+        self._done: dict[Any, Any] = {}
+        self.holds: dict[Any, tuple[Any, Any]] = {}
+
+    def enter(self) -> None:
+        """Move this thread to the side streams, for good."""
+        for device, ready in self._ready.items():
+            self._torch.accelerator.set_device_index(device.index)  # a new thread would start GPU 0
+            self._torch.accelerator.set_stream(_side_stream(device))
+            _side_stream(device).wait_event(ready)
+
+    def queue(self, parts: Parts, is_locked: bool) -> list[Any]:
+        """Like ``download``, without the wait. It copies tensors on the host at once, so that no live tensor is returned."""
+        arrays = _queue(parts, {*self._ready, self._torch.device("cpu")}, is_locked)
+        # What is still on a device is in the slot already. If the slot's copy is damaged, it is too late to repair it.
+        return [one if getattr(one, "is_cpu", True) else self._torch.empty(0, device="meta") for one in arrays]
+
+    def fetch(self, *lists: Sequence[Any]) -> list[list[Any]]:
+        """End the download with these small tensors. Return them on the host, where they are valid once it has arrived."""
+        fetched = [[tensor.to("cpu", non_blocking=True) for tensor in tensors] for tensors in lists]
+        self._sources = lists  # otherwise another stream could reuse their memory
+        self._done = {device: _side_stream(device).record_event() for device in self._ready}
+        return fetched
+
+    def poll(self, abandoned: threading.Event) -> bool:
+        """Wait without spinning. Return whether the download has arrived."""
+        while not all(event.query() for event in self._done.values()):
+            if abandoned.wait(POLL_S):
+                return False
+        return True
+
+    def wait(self) -> None:
+        for event in self._done.values():
+            event.synchronize()
+
+    def hold_current_stream(self) -> None:
+        """Make the caller's streams wait for the download. The host goes on."""
+        for device, done in self._done.items():
+            if (stream := self._torch.accelerator.current_stream(device)) not in self.holds:
+                begun = stream.record_event(self._torch.Event(device, enable_timing=True))
+                stream.wait_event(done)
+                self.holds[stream] = begun, stream.record_event(self._torch.Event(device, enable_timing=True))
+
+
+@cache
+def _side_stream(device: Any) -> Any:
+    return sys.modules["torch"].Stream(device)
+
+
+class PageLock:
+    """Page-locks a mapping if it can, and keeps it mapped and locked as long as this object lives."""
+
+    def __init__(self, memory: mmap.mmap, device: Any) -> None:
+        self.is_locked = False
+        version = sys.modules["torch"].version
+        vendor = next((row for row in vendors.VENDORS if getattr(version, row.build, None)), None)
+        if vendor is None:
+            return
+        # A failure stays in the thread's "last error", and torch would raise it at the script's next kernel. So use another thread.
+        thread = threading.Thread(target=self._lock, args=(vendor, memory, device), name="keepstep-page-lock")
+        with contextlib.suppress(RuntimeError):  # some versions of Python start no threads at exit
+            thread.start()
+            thread.join()
+
+    def _lock(self, vendor: vendors.Vendor, memory: mmap.mmap, device: Any) -> None:
+        address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+        try:
+            with _using_device(device):  # a new thread would start GPU 0
+                vendor.lock_pages(address, len(memory))
+        except RuntimeError as error:
+            _warn(str(error))
+            return
+        self.is_locked = True
+        weakref.finalize(self, _unlock, vendor, address, memory, device, os.getpid()).atexit = False
+        memory.madvise(mmap.MADV_DONTFORK)  # drivers differ in whether a fork inherits locked pages
+
+
+def _using_device(device: Any) -> Any:
+    """Return a context in which ``device`` is the current one. Before torch 2.8, only the device's own module has that."""
+    torch = sys.modules["torch"]
+    using = getattr(torch.accelerator, "device_index", None) or torch.get_device_module(device).device
+    return using(device.index)
+
+
+def _unlock(vendor: vendors.Vendor, address: int, memory: mmap.mmap, device: Any, owner: int) -> None:
+    if os.getpid() != owner:  # a fork must not call the driver, nor unmap addresses that it may have reused
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(memory))
+        return
+    with contextlib.suppress(RuntimeError), _using_device(device):  # the GPU may be broken
+        vendor.unlock_pages(address)
+
+
+@cache
+def _warn(problem: str) -> None:
+    print(NOT_LOCKED.format(problem=problem), file=sys.stderr, flush=True)

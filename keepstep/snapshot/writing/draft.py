@@ -1,0 +1,42 @@
+"""A snapshot that has its layout and its slot, but is not copied yet."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from keepstep.snapshot.formats.slots import Header
+from keepstep.snapshot.transfer.device_to_host import devices_of
+from keepstep.snapshot.transfer.host_copy import Copier
+from keepstep.snapshot.writing.plan import Plan
+from keepstep.snapshot.writing.slot_file import SlotFile
+
+
+class Draft:
+    """``arrays`` are live, those of the shared part first. Nothing happens to the slot until ``open``, which any thread may call.
+
+    ``cold``: memory had to be reserved or page-locked. ``written`` counts bytes."""
+
+    def __init__(self, slot: SlotFile, header: Header, plan: Plan, arrays: list[Any], texts: tuple[bytes, bytes]) -> None:
+        self.slot, self.header, self.arrays = slot, header, arrays
+        self._plan, self._texts = plan, texts
+        self.specs = plan.shared.specs + plan.own.specs
+        self.devices = devices_of(arrays)
+        self.cold, self.written = False, 0
+
+    def open(self) -> None:
+        """Raises OSError if shared memory is full."""
+        self.cold = self.slot.reserve(self.header.end, self._plan, self.devices)
+        self.slot.begin(self.header)
+
+    def parts(self, arrays: Sequence[Any]) -> list[tuple[Sequence[Any], Copier]]:
+        """Return (arrays, their copier) of both parts."""
+        count, (shared, own) = len(self._plan.shared.specs), self.slot.copiers
+        return [(arrays[:count], shared), (arrays[count:], own)]
+
+    def fill(self, arrays: Sequence[Any]) -> None:
+        self.written = self.slot.fill([part for part, _ in self.parts(arrays)], self._texts)
+
+    def targets(self) -> list[Any]:
+        """Return the place of each array in the slot; None for an empty one."""
+        return [copier.targets.get(i) for specs, copier in self.parts(self.specs) for i in range(len(specs))]

@@ -1,0 +1,136 @@
+"""Remembers the structure of a state tree, so that the next tree with the same structure is read much faster. PURE.
+
+``Outline.read`` returns None unless the known skeleton reproduces the tree exactly, with the same array types, shapes and layouts. It keeps
+only the structure of earlier trees, so replaced leaves are noticed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from operator import eq
+from typing import Any
+
+from keepstep.state.tree import MAPPINGS, SHARDED, Packed, are_scalars
+
+_Read = Callable[[Any, list[Any], list[Any]], bool]
+
+
+class Outline:
+    """The structure of a tree with this ``skeleton`` (without scalars) and these ``arrays``."""
+
+    def __init__(self, skeleton: Any, arrays: Sequence[Any]) -> None:
+        self._read = _reader(skeleton)
+        self._types = list(map(type, arrays))
+        self._forms = list(_forms(arrays))
+
+    def read(self, tree: Any) -> tuple[list[Any], list[Any]] | None:
+        """Return the (arrays, scalars) of ``tree``, or None if its structure differs."""
+        arrays: list[Any] = []
+        scalars: list[Any] = []
+        fits = (
+            self._read(tree, arrays, scalars)
+            and list(map(type, arrays)) == self._types
+            and are_scalars(scalars)
+            and all(map(eq, _forms(arrays), self._forms))
+        )
+        return (arrays, scalars) if fits else None
+
+
+def _forms(arrays: Sequence[Any]) -> Iterator[tuple[Any, Any, Any]]:
+    return ((array.dtype, array.shape, getattr(array, "layout", None)) for array in arrays)
+
+
+def _reader(node: Any) -> _Read:
+    """Return a function that collects the leaves below ``node`` and returns whether the structure matches. Leaf types are checked later."""
+    if isinstance(node, list):
+        return _sequence(list, node)
+    ((tag, body),) = node.items()
+    if tag == "a":
+        return _array
+    if tag == "v":
+        return _scalar
+    if tag != "t" and any(key == SHARDED for key, _ in body):
+        return _shard(dict(body))
+    return _sequence(tuple, body) if tag == "t" else _mapping(MAPPINGS[tag], body)
+
+
+def _array(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
+    arrays.append(value)
+    return True
+
+
+def _scalar(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
+    scalars.append(value)
+    return True
+
+
+def _shard(node: dict[str, Any]) -> _Read:
+    """A large model has thousands of these nodes, so compare each one at once."""
+    shape, placements, offsets = node[SHARDED], node["placements"], [offset for offset, _ in node["pieces"]]
+
+    def read(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
+        if type(value) is not dict or len(value) != 3 or value.get(SHARDED) != shape or value["placements"] != placements:
+            return False
+        found = []
+        for offset, piece in value["pieces"]:
+            found.append(offset)
+            arrays.append(piece)
+        return found == offsets
+
+    return read
+
+
+def _sequence(kind: Any, nodes: Sequence[Any]) -> _Read:
+    count = len(nodes)
+    below = _below([_reader(node) for node in nodes])
+
+    def read(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
+        return type(value) is kind and len(value) == count and below(value, arrays, scalars)
+
+    return read
+
+
+def _mapping(kind: Any, items: Sequence[tuple[Any, Any]]) -> _Read:
+    keys = [key for key, _ in items]
+    types = list(map(type, keys))
+    numbered = int in types  # True equals 1, but is not allowed as a key
+    below = _below([_reader(node) for _, node in items])
+    known: list[Any] = []  # the form of the last ``Packed`` that fitted
+
+    def read_packed(value: Packed, arrays: list[Any]) -> bool:
+        if known != [value.form]:
+            found: list[Any] = []
+            if not read(value.unpack(), found, []) or list(map(id, found)) != list(map(id, value.arrays)):
+                return False
+            known[:] = [value.form]
+        arrays.extend(value.arrays)
+        return True
+
+    def read(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
+        if type(value) is not kind:
+            return type(value) is Packed and read_packed(value, arrays)
+        found: list[Any] = list(value)
+        if found != keys or (numbered and list(map(type, found)) != types):
+            return False
+        return below(value.values(), arrays, scalars)
+
+    return read
+
+
+def _below(readers: Sequence[_Read]) -> _Read:
+    """Return a function that reads one value per reader, with fast paths for containers that hold only arrays or only scalars."""
+
+    def only_arrays(values: Any, arrays: list[Any], scalars: list[Any]) -> bool:
+        arrays.extend(values)
+        return True
+
+    def only_scalars(values: Any, arrays: list[Any], scalars: list[Any]) -> bool:
+        scalars.extend(values)
+        return True
+
+    def mixed(values: Any, arrays: list[Any], scalars: list[Any]) -> bool:
+        return all(reader(value, arrays, scalars) for reader, value in zip(readers, values, strict=True))
+
+    if all(reader is _array for reader in readers):
+        return only_arrays
+    return only_scalars if all(reader is _scalar for reader in readers) else mixed

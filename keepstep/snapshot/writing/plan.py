@@ -1,0 +1,104 @@
+"""Plans what a rank writes into each part of a slot, and where. PURE."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.snapshot.formats.blocks import block_sums
+from keepstep.snapshot.formats.layout import ALIGN, LARGE, Layout, lay_out, partition, spec_json
+from keepstep.snapshot.transfer.frozen_arrays import Frozen
+from keepstep.snapshot.writing.outline import Outline
+from keepstep.state.tree import LeafSpec, flatten, scalars_json, spec_of
+
+_FROZEN = b',"frozen":'  # the last key of an own description
+
+
+@dataclass(frozen=True)
+class PartPlan:
+    """The layout of one part of a slot, valid while the state keeps its structure."""
+
+    outline: Outline
+    indices: tuple[int, ...]  # indices of the arrays that this rank writes
+    specs: tuple[LeafSpec, ...]  # of these arrays
+    layout: Layout
+    text: str  # the description without scalars and frozen arrays
+    tied: dict[int, int]  # by index: the earlier array that is the same tensor. Only that one is written
+    large: tuple[str, ...]  # paths of the large arrays that this rank writes
+    frozen: Frozen
+
+    def read(self, tree: Any) -> tuple[list[Any], list[Any]] | None:
+        """Return the (arrays, scalars) of ``tree``, or None if it needs another plan."""
+        found = self.outline.read(tree)
+        if found is None or any(_identity(found[0][i]) != _identity(found[0][first]) for i, first in self.tied.items()):
+            return None
+        return found
+
+    def describe(self, scalars: Sequence[Any]) -> bytes:
+        return f'{self.text},"scalars":{scalars_json(scalars)}}}'.encode()
+
+
+@dataclass(frozen=True)
+class Plan:
+    shared: PartPlan
+    own: PartPlan
+
+    @property
+    def sizes(self) -> tuple[int, int]:
+        """The sizes in bytes of both images, padded so that the second one is aligned."""
+        shared = self.shared.layout.size
+        return shared + -shared % ALIGN, self.own.layout.size
+
+    def describe(self, shared_scalars: Sequence[Any], own_scalars: Sequence[Any]) -> tuple[bytes, bytes]:
+        """Return the descriptions of both parts. Until ``settle``, the own one lists all arrays that the copy may find frozen.
+
+        It lists those of the shared part too: ranks learn them at different steps, and a shared part must be equal on all nodes."""
+        maybe = [path for part in (self.shared, self.own) for path in part.large if path not in part.frozen.changing]
+        return self.shared.describe(shared_scalars), self.own.describe(own_scalars)[:-1] + _ending(maybe)
+
+    def settle(self, own: bytes) -> bytes:
+        """Return the own description with the arrays that the copy has found frozen. Its length stays."""
+        found = [path for part in (self.shared, self.own) for path in part.large if path in part.frozen.paths]
+        return (own[: own.rindex(_FROZEN)] + _ending(found)).ljust(len(own))
+
+
+def plan_part(tree: Any, root: str, part: int, parts: int, frozen: Frozen) -> tuple[PartPlan, tuple[list[Any], list[Any]]]:
+    """Lay out a tree of which this rank writes one of ``parts`` parts. Return the layout, and its (arrays, scalars)."""
+    scalars: list[Any] = []
+    skeleton, leaves = flatten(tree, root, scalars)
+    specs = [spec_of(path, leaf) for path, leaf in leaves]
+    arrays = [leaf for _, leaf in leaves]
+    tied = _ties(specs, arrays)
+    owner = partition({s.path: s.size for i, s in enumerate(specs) if i not in tied}, parts)
+    indices = tuple(i for i, s in enumerate(specs) if owner.get(s.path) == part)
+    chosen = tuple(specs[i] for i in indices)
+    text = f'{{"skeleton":{json.dumps(skeleton)},"leaves":{json.dumps(spec_json(specs))}'
+    text += f',"tied":{json.dumps({specs[i].path: specs[first].path for i, first in tied.items()})}'
+    large = tuple(s.path for s in chosen if s.size >= LARGE)
+    return PartPlan(Outline(skeleton, arrays), indices, chosen, lay_out(chosen), text, tied, large, frozen), (arrays, scalars)
+
+
+def _ties(specs: Sequence[LeafSpec], arrays: Sequence[Any]) -> dict[int, int]:
+    firsts: dict[Hashable, int] = {}
+    found = {i: firsts.setdefault(_identity(arrays[i]), i) for i, spec in enumerate(specs) if spec.size and spec.kind != "scalar"}
+    return {i: first for i, first in found.items() if first != i}
+
+
+def _identity(array: Any) -> Hashable:
+    """Return a value that two live arrays have in common only if they are the same view of the same memory."""
+    if hasattr(array, "data_ptr"):
+        return array.data_ptr() or id(array), array.device, array.dtype, array.shape, array.stride(), array.is_neg(), array.is_conj()
+    return array.__array_interface__["data"][0], array.dtype, array.shape, array.strides
+
+
+def _ending(frozen: list[str]) -> bytes:
+    return _FROZEN + json.dumps(frozen).encode() + b"}"
+
+
+def nothing_shared() -> tuple[bytes, bytes]:
+    """Return the arrays and the description of an empty shared part."""
+    part, (_, scalars) = plan_part({}, "shared", 0, 1, Frozen())
+    image = part.layout.prefix + bytes(-part.layout.size % ALIGN)
+    return image, block_sums(memoryview(image)) + part.describe(scalars)

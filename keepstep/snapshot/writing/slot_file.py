@@ -1,0 +1,161 @@
+"""One slot as its rank sees it: memory that it reserves, maps and fills."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import struct
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import xxhash
+
+from keepstep.protocol.node_files import open_own
+from keepstep.snapshot.formats.slots import AT_PINNED, AT_STATE, COMPLETE, HEADER, NOTHING, PACKED_HEADER, WRITING, Header, read_header
+from keepstep.snapshot.transfer.device_to_host import PageLock
+from keepstep.snapshot.transfer.host_copy import Copier
+from keepstep.snapshot.writing.plan import Plan
+from keepstep.system.free_memory import MARGIN, free_bytes
+
+SPARE = 64 * 1024  # bytes; room for a growing description
+_WORD = struct.Struct("<I")
+_WORDS = struct.Struct("<II")  # state and pinned
+
+
+class SlotFile:
+    def __init__(self, path: Path) -> None:
+        self.path, self._name = path, os.fsencode(path)
+        self.memory: mmap.mmap | None = None
+        self.capacity = 0
+        self.header = read_header(path) or NOTHING
+        self._plan: Plan | None = None
+        self._copiers: tuple[Copier, Copier] | None = None
+        self._page_lock: PageLock | None = None
+
+    @property
+    def exists(self) -> bool:
+        return self.header is not NOTHING
+
+    @property
+    def is_removed(self) -> bool:
+        return self.exists and not os.access(self._name, os.F_OK)
+
+    def recreate(self) -> None:
+        """Copy a removed slot into a new file. Give it up if it was never mapped, or if memory has no room for both. Raises OSError."""
+        old, size = self.memory, self.capacity
+        if old is None or free_bytes(self.path.parent) < size * MARGIN:
+            self.drop()
+            return
+        try:
+            self._map(size)
+        except OSError:
+            self.drop()
+            return
+        assert self.memory is not None
+        self.memory[HEADER:size] = memoryview(old)[HEADER:]
+        self.memory[:HEADER] = old[:HEADER]  # last, because it makes the slot complete
+
+    def refresh(self) -> None:
+        """Update the header, because an agent may have changed it."""
+        if self.memory is not None:
+            state, pinned = _WORDS.unpack_from(self.memory, AT_STATE)
+            if (state, pinned) != (self.header.state, self.header.pinned):
+                self.header = replace(self.header, state=state, pinned=bool(pinned))
+        elif self.exists:
+            self.header = read_header(self.path) or NOTHING
+
+    def reserve(self, size: int, plan: Plan, devices: set[Any]) -> bool:
+        """Map at least ``size`` bytes with the layout ``plan``, for copies from ``devices``. Return True if that took or locked memory.
+
+        Raises OSError if there is none."""
+        cold = False
+        if self.memory is None or self.capacity < size:
+            cold = self._map(size)
+        assert self.memory is not None
+        if devices and self._page_lock is None:
+            self._page_lock, cold = PageLock(self.memory, next(iter(devices))), True
+        if self._plan is not plan:
+            _WORD.pack_into(self.memory, AT_STATE, WRITING)
+            shared, own = plan.sizes
+            self._copiers = (
+                Copier(self.memory, HEADER, shared, plan.shared.specs, plan.shared.layout, plan.shared.frozen),
+                Copier(self.memory, HEADER + shared, own, plan.own.specs, plan.own.layout, plan.own.frozen),
+            )
+            self._plan = plan
+        return cold
+
+    def drop(self) -> None:
+        self.path.unlink(missing_ok=True)
+        self._page_lock = None
+        self._plan, self._copiers, self.memory, self.capacity, self.header = None, None, None, 0, NOTHING
+
+    def _map(self, size: int) -> bool:
+        self._page_lock, self._plan, self._copiers, self.memory = None, None, None, None  # releases the old mapping
+        fd = open_own(self.path, os.O_RDWR | os.O_CREAT)
+        try:
+            before = os.fstat(fd).st_size
+            self.capacity = max(before, pages(size))
+            if self.capacity > before:
+                os.posix_fallocate(fd, 0, self.capacity)
+            self.memory = mmap.mmap(fd, self.capacity, mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))  # saves page faults
+        finally:
+            os.close(fd)
+        return self.capacity > before
+
+    @property
+    def copiers(self) -> tuple[Copier, Copier]:
+        """Those of the shared and the own part, after ``reserve``."""
+        assert self._copiers is not None
+        return self._copiers
+
+    @property
+    def is_locked(self) -> bool:
+        return self._page_lock is not None and self._page_lock.is_locked
+
+    def begin(self, header: Header) -> None:
+        """Give up what the slot holds. ``fill`` and ``complete`` follow."""
+        assert self.memory is not None
+        self.header = replace(header, state=WRITING, pinned=False)
+        _put_header(self.memory, self.header)
+
+    def fill(self, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes]) -> int:
+        """Copy and hash the arrays of both parts. Return the number of bytes that had to be written."""
+        memory, header, plan = self.memory, self.header, self._plan
+        assert plan is not None
+        assert memory is not None
+        blocks = [copier.copy(part) for copier, part in zip(self.copiers, arrays, strict=True)]
+        sums = []
+        places = header.shared_sections()[1], header.own_sections()[1]
+        for block_sums, text, place in zip(blocks, (texts[0], plan.settle(texts[1])), places, strict=True):
+            memory[place] = block_sums + text
+            sums.append(xxhash.xxh3_64_intdigest(memory[place]))
+        self.header = replace(header, shared_xxh3=sums[0], own_xxh3=sums[1])
+        return sum(copier.written for copier in self.copiers) + header.shared_text + header.own_text
+
+    def complete(self, pinned: bool) -> None:
+        assert self.memory is not None
+        _put_header(self.memory, replace(self.header, pinned=pinned))
+        _WORD.pack_into(self.memory, AT_STATE, COMPLETE)
+        self.header = replace(self.header, state=COMPLETE, pinned=pinned)
+
+    def pin(self) -> None:
+        if self.memory is not None:
+            _WORD.pack_into(self.memory, AT_PINNED, 1)
+
+    def own_message(self) -> bytes:
+        """Return the header and the own part, for the neighbor."""
+        assert self.memory is not None
+        arrays, text = self.header.own_sections()
+        return b"".join((self.memory[:PACKED_HEADER], self.memory[arrays], self.memory[text]))
+
+
+def pages(size: int) -> int:
+    """Return ``size`` plus room for a growing description, rounded up to whole pages, in bytes."""
+    return -(-(size + SPARE) // mmap.PAGESIZE) * mmap.PAGESIZE
+
+
+def _put_header(memory: mmap.mmap, header: Header) -> None:
+    packed = header.pack()
+    memory[: len(packed)] = packed

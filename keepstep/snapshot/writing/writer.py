@@ -1,0 +1,350 @@
+"""Writes snapshots: it copies the newest training state into shared memory, which outlives the process.
+
+- A pinned slot is never overwritten, nor the newest complete one. For large states, ``slot_rule`` says which slots stay instead.
+  Only the final state of a stage outranks them: see ``make_room``.
+- A slot becomes COMPLETE only after its last byte.
+- The ranks of a node divide the shared arrays among themselves, so that their slots of one step together hold one copy.
+- Memory is reserved before use, so that a full /dev/shm raises OSError instead of causing SIGBUS.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.protocol.round_files import RoundFiles, Verdict
+from keepstep.snapshot.formats.blocks import sums_size
+from keepstep.snapshot.formats.slots import COMPLETE, HEADER, NOTHING, SLOTS, Header, discard_newer, frozen_in, invalidate, slot_path
+from keepstep.snapshot.transfer.device_to_host import download
+from keepstep.snapshot.transfer.frozen_arrays import Frozen
+from keepstep.snapshot.writing import slot_rule
+from keepstep.snapshot.writing.admission import slots_that_fit
+from keepstep.snapshot.writing.draft import Draft
+from keepstep.snapshot.writing.neighbor import MAX_BYTES, Neighbor
+from keepstep.snapshot.writing.plan import Plan, plan_part
+from keepstep.snapshot.writing.slot_file import SPARE, SlotFile, pages
+
+ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
+ROUND_POLL_S = 0.002
+FOLDER_WAIT_S = 10.0  # for the agent to replace a folder that a cleaner has removed
+UNPIN_WAIT_S = 3.0  # for the coordinator to collect the verdicts on a resume
+HELD_WAIT_S = 120.0  # for a checkpoint or a round, if the last snapshot needs its slot
+
+
+@dataclass(frozen=True)
+class Written:
+    """``cold`` means that memory had to be reserved or page-locked, so the duration is not typical."""
+
+    pinned: bool
+    cold: bool
+
+
+def _find_owner(folder: Path) -> int | None:
+    with contextlib.suppress(OSError):
+        return folder.lstat().st_uid
+    return None
+
+
+class SnapshotWriter:
+    """Writes the snapshots of one rank. ``restored`` is the newest step from before this generation; newer snapshots are discarded."""
+
+    def __init__(self, shm: Path, place: RankPosition, restored: int, neighbor: InboxAddress | None = None) -> None:
+        discard_newer(shm, [place.rank], restored)
+        self._place = place
+        self._neighbor = None if neighbor is None else Neighbor(neighbor)
+        self._slots = [SlotFile(slot_path(shm, place.rank, i)) for i in range(SLOTS)]
+        self._third = ThirdSlot(self._slots)
+        self._devices: set[Any] | None = None  # of the newest snapshot, if that was large
+        self._sequence = max((slot.header.sequence for slot in self._slots if slot.header.sound), default=0)
+        self._plan: Plan | None = None
+        self._frozen = Frozen(frozen_in(shm, place.rank, restored))
+        self.bytes_written = 0  # by the last snapshot; a slot keeps what has not changed
+        self._shm, self._rounds = shm, RoundFiles(shm)
+        self._verdict: Verdict | None = None  # stays valid if a cleaner removes its file
+        self._owner, self._folder_wait_s = _find_owner(shm), FOLDER_WAIT_S
+        self.shape_changes = 0  # number of times that the state's structure changed
+        self.size = 0  # size in bytes of the last slot that was admitted
+        self.limit = SLOTS  # number of slots that fit into memory
+        self.newest = max((s.header.step for s in self._slots if s.header.complete), default=0)
+
+    def verdict(self) -> Verdict | None:
+        """Return what the agents' rounds have settled, or None if this rank takes part in none."""
+        verdict = self._verdict = self._rounds.verdict() or self._verdict
+        if verdict is None and any(slot.header.large for slot in self._slots) and self._rounds.has_bell:
+            self._rounds.ring()
+            return Verdict()
+        return verdict
+
+    @property
+    def has_removed_slots(self) -> bool:
+        return any(slot.is_removed for slot in self._slots)
+
+    def recreate_slots(self) -> None:
+        """Bring back the slots that a cleaner has removed, with their steps and pins. Call it between snapshots."""
+        if not (self.has_removed_slots and self._await_folder()):
+            return
+        with contextlib.suppress(OSError):  # the cleaner is still at work, so the next step tries again
+            for slot in sorted(self._slots, key=lambda slot: slot.header.sequence):  # without room, the oldest makes some
+                if slot.is_removed:
+                    slot.recreate()
+            NodeFiles(self._shm).slots_replaced().touch()
+        self.newest = max(self.list_steps(), default=0)
+        if self.verdict() is not None:
+            self._rounds.ring()
+
+    def _await_folder(self) -> bool:
+        """Return whether our folder exists. Another user may have taken its name. Only the first call waits in vain."""
+        deadline = time.monotonic() + self._folder_wait_s
+        while not (is_ours := _find_owner(self._shm) == self._owner) and time.monotonic() < deadline:
+            time.sleep(ROUND_POLL_S)
+        self._folder_wait_s = FOLDER_WAIT_S if is_ours else 0.0
+        return is_ours
+
+    def list_steps(self) -> list[int]:
+        """Return the steps of the complete snapshots."""
+        return [slot.header.step for slot in self._slots if slot.header.complete]
+
+    def agreed_step(self) -> int | None:
+        """Return the newest step of which this rank knows that all ranks have it, or 0. None without rounds."""
+        if (verdict := self.verdict()) is None:
+            return None
+        return verdict.agreed if any(slot.header.complete and slot.header.step == verdict.agreed for slot in self._slots) else 0
+
+    def takes(self, step: int, pin: bool, is_last: bool = False) -> bool:
+        """Whether a snapshot of ``step`` is of use and has a slot.
+
+        A last snapshot, or a checkpoint's without room for a third slot, may wait until a round has compared the ranks' steps."""
+        if (verdict := self.verdict()) is None or self.limit < 2:
+            return self._choose(pin) is not None
+        self._newest()
+        if not is_last and not (pin and not self._pinned()):
+            return slot_rule.wants([slot.header for slot in self._slots], verdict, step) and self._choose(False) is not None
+        deadline = time.monotonic() + ROUND_WAIT_S
+        while (slot := self._choose(pin)) is None and time.monotonic() < deadline:
+            time.sleep(ROUND_POLL_S)
+        return slot is not None
+
+    def write(self, step: int, shared: Any, own: Any, pin: bool) -> Written | None:
+        """Save the state of ``step`` now. See ``draft``."""
+        draft = self.draft(step, shared, own, pin)
+        return None if draft is None else self.copy(draft)
+
+    def draft(self, step: int, shared: Any, own: Any, pin: bool, large: bool = False) -> Draft | None:
+        """Lay out the state of ``step``, and choose its slot. ``shared`` is equal on all ranks, ``own`` belongs to this rank.
+
+        ``pin`` protects the slot until an agent unpins it, but has no effect while another slot is pinned. Returns None if no slot is free
+        (see ``limit``). Raises StateError for a value that cannot be saved, and OSError if shared memory is full.
+
+        Until the draft is committed or given up, call only ``verdict``, ``copy`` and ``commit``."""
+        plan, (shared_arrays, shared_scalars), (own_arrays, own_scalars) = self._read_state(shared, own)
+        arrays = [shared_arrays[i] for i in plan.shared.indices] + [own_arrays[i] for i in plan.own.indices]
+        texts = plan.describe(shared_scalars, own_scalars)
+        sizes = (*plan.sizes, *(sums_size(image) + len(text) for image, text in zip(plan.sizes, texts, strict=True)))
+        needed = pages(HEADER + sum(sizes))
+        if needed - SPARE > self.size:
+            self._admit(needed)
+        slot = self._choose(pin)
+        if slot is not None and not slot.exists:  # other processes may have taken memory since
+            self._admit(max(needed, self.size))
+            slot = self._choose(pin)
+        if slot is None:
+            return None
+        self._sequence += 1
+        pin = pin and not self._pinned()
+        counts = (self._place.rank, self._place.world_size, step, self._place.generation, self._sequence)
+        header = Header(COMPLETE, pin, *counts, sizes[0], sizes[1], sizes[2], sizes[3], 0, 0)
+        large = large or (self._neighbor is not None and header.own_bytes > MAX_BYTES) or self.verdict() is not None
+        return Draft(slot, replace(header, large=large), plan, arrays, texts)
+
+    def copy(self, draft: Draft) -> Written:
+        """Copy a draft now, and commit it. Raises OSError if shared memory is full."""
+        draft.open()
+        draft.fill(download(draft.parts(draft.arrays), draft.devices, draft.slot.is_locked) if draft.devices else draft.arrays)
+        self.commit(draft)
+        return Written(draft.header.pinned, draft.cold)
+
+    def commit(self, draft: Draft) -> None:
+        """Make a filled slot COMPLETE, and announce it."""
+        draft.slot.complete(draft.header.pinned)
+        self._devices = draft.devices if draft.header.large else None
+        if draft.header.large:
+            self._rounds.ring()
+        elif self._neighbor is not None:
+            self._neighbor.send(draft.slot.own_message())
+        self.newest, self.bytes_written = draft.header.step, draft.written
+
+    def _admit(self, size: int) -> None:
+        """Check for room before creating or growing a slot, and free slots that no longer fit."""
+        self.size = size
+        newest = self._newest()
+        has_one = newest is not None and pages(newest.header.end) >= size - SPARE  # however full memory gets, it can reuse that
+        self.limit = min(self.limit, max(has_one, slots_that_fit(self._shm, size, self._place.local_world_size)))
+        made = [s for s in self._slots if s.exists]
+        for slot in self._spare()[: max(0, len(made) - max(1, self.limit))]:
+            slot.drop()
+
+    def _spare(self) -> list[SlotFile]:
+        """Return the existing slots that may be overwritten, best first."""
+        newest = self._newest()
+        if self.limit > 1 and (verdict := self.verdict()) is not None:
+            return [self._slots[i] for i in slot_rule.free_slots([slot.header for slot in self._slots], verdict)]
+        return self._unheld(newest)
+
+    def _unheld(self, newest: SlotFile | None) -> list[SlotFile]:
+        usable = [s for s in self._slots if s.exists and s is not newest and not (s.header.complete and s.header.pinned)]
+        return sorted(usable, key=lambda s: (s.header.complete, s.header.sequence))
+
+    def tend(self, pin_is_near: bool) -> None:
+        """Give a large state a third slot from shortly before a checkpoint until that is written. Call it between snapshots."""
+        if self._devices is None or self._plan is None or self.limit < 2 or self._third.is_busy:
+            return
+        self._newest()
+        made = sum(slot.exists for slot in self._slots)
+        if not (pin_is_near or self._pinned()):
+            if made == SLOTS and (spare := self._spare()):
+                self._third.free(spare[0])
+        elif made == SLOTS - 1:
+            with contextlib.suppress(OSError):
+                self.limit = max(made, slots_that_fit(self._shm, self.size, self._place.local_world_size))  # parity has its room by now
+            if self.limit == SLOTS:
+                self._third.create(self.size - SPARE, self._plan, self._devices)
+
+    def close(self) -> None:
+        """Wait until no thread works on a slot, so that another writer may follow."""
+        self._third.wait()
+
+    def readmit(self) -> None:
+        """Make the next ``write`` look for room again."""
+        self.size, self.limit = 0, SLOTS
+
+    def pin_newest(self) -> None:
+        """Pin the newest complete slot, unless another one is pinned."""
+        newest = self._newest()
+        if newest is not None and not self._pinned():
+            newest.pin()
+
+    def await_slot(self, held_step: int) -> None:
+        """Wait for the slot of ``held_step`` if no other one is free."""
+        if 0 < self.limit < SLOTS and self._choose(pin=True) is None:
+            self.await_unpin(held_step, HELD_WAIT_S)
+
+    def make_room(self) -> None:
+        """Wait for a free slot. If none comes, give up the newest unpinned snapshot, or else the oldest pinned one."""
+        deadline = time.monotonic() + HELD_WAIT_S
+        while self._choose(pin=True) is None and time.monotonic() < deadline:
+            time.sleep(ROUND_POLL_S)
+        held = [slot.header for slot in self._slots if slot.header.complete]
+        if held and self._choose(pin=True) is None:
+            unpinned = [header.step for header in held if not header.pinned]
+            invalidate(self._shm, self._place.rank, max(unpinned, default=min(header.step for header in held)))
+
+    def await_unpin(self, step: int, limit_s: float = UNPIN_WAIT_S) -> None:
+        """Wait while ``step`` is the only pinned one."""
+        deadline = time.monotonic() + limit_s
+        while self._newest() and time.monotonic() < deadline:
+            if [slot.header.step for slot in self._slots if slot.header.complete and slot.header.pinned] != [step]:
+                return
+            time.sleep(ROUND_POLL_S)
+
+    def _newest(self) -> SlotFile | None:
+        for slot in self._slots:
+            slot.refresh()
+        return max((s for s in self._slots if s.header.complete), key=lambda s: s.header.sequence, default=None)
+
+    def _pinned(self) -> bool:
+        return any(s.header.complete and s.header.pinned for s in self._slots)
+
+    def _choose(self, pin: bool) -> SlotFile | None:
+        """Return the slot to overwrite. Only a checkpoint waits for a third slot that is being created."""
+        is_busy = self._third.is_busy
+        slot = self._best(pin)
+        if not is_busy or slot is None or slot.exists:
+            return slot
+        if not pin:
+            return None
+        self._third.wait()
+        return self._best(pin)
+
+    def _best(self, pin: bool) -> SlotFile | None:
+        """Existing slots have warm memory, so a third one is created only for a pin. If only one fits, it is used for checkpoints."""
+        if self.limit == 0:
+            return None
+        newest = self._newest()
+        if self.limit > 1 and (verdict := self.verdict()) is not None:
+            index = slot_rule.choose([slot.header for slot in self._slots], verdict, self.limit, urgent=pin)
+            return None if index is None else self._slots[index]
+        if usable := self._unheld(newest):
+            return usable[0]
+        missing = [s for s in self._slots if not s.exists]
+        if missing and SLOTS - len(missing) < self.limit:
+            return missing[0]
+        return newest if self.limit == 1 and pin and not self._pinned() else None
+
+    def _read_state(self, shared: Any, own: Any) -> tuple[Plan, tuple[list[Any], list[Any]], tuple[list[Any], list[Any]]]:
+        """Return (layout, (arrays, scalars) of the shared part, (arrays, scalars) of the own part)."""
+        if self._plan is not None:
+            known, mine = self._plan.shared.read(shared), self._plan.own.read(own)
+            if known is not None and mine is not None:
+                return self._plan, known, mine
+        place = self._place
+        shared_part, known = plan_part(shared, "shared", place.local_rank, place.local_world_size, self._frozen)
+        own_part, mine = plan_part(own, "own", 0, 1, self._frozen)
+        self._plan = Plan(shared_part, own_part)
+        self.shape_changes += 1
+        return self._plan, known, mine
+
+
+class ThirdSlot:
+    """Replaces items of ``slots``. While it ``is_busy`` with one, that one does not exist, and must not be used."""
+
+    def __init__(self, slots: list[SlotFile]) -> None:
+        self._slots = slots
+        self._thread: threading.Thread | None = None
+        self._made: dict[int, SlotFile] = {}
+
+    @property
+    def is_busy(self) -> bool:
+        if self._thread is not None and not self._thread.is_alive():
+            self.wait()
+        return self._thread is not None
+
+    def wait(self) -> None:
+        if self._thread is not None:
+            self._thread.join()
+        self._thread = None
+        while self._made:
+            index, self._slots[index] = self._made.popitem()
+
+    def create(self, size: int, plan: Plan, devices: set[Any]) -> None:
+        """Without memory, the slot stays missing."""
+        index = next(i for i, slot in enumerate(self._slots) if not slot.exists)
+        slot = SlotFile(self._slots[index].path)
+
+        def reserve() -> None:
+            try:
+                slot.reserve(size, plan, devices)
+            except OSError:
+                slot.drop()
+            slot.refresh()
+            self._made[index] = slot
+
+        self._start(reserve)
+
+    def free(self, slot: SlotFile) -> None:
+        missing = self._slots[self._slots.index(slot)] = SlotFile(slot.path)
+        missing.header = NOTHING
+        self._start(slot.drop)
+
+    def _start(self, work: Callable[[], None]) -> None:
+        thread = threading.Thread(target=work, name="keepstep-slot", daemon=True)
+        with contextlib.suppress(RuntimeError):  # no thread is left, so a snapshot creates the slot when it needs it
+            thread.start()
+            self._thread = thread

@@ -1,0 +1,201 @@
+"""Lets a setting that the user changed win over the restored one, such as the learning rate of a retry.
+
+Each snapshot records the settings as the script made them before ``run.restore``. So a restart knows three values: the ``old`` one from
+that record, the ``new`` one from the script, and the ``saved`` one, which training may have changed. If old and new are equal, saved stays.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import math
+import zlib
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+from keepstep.reasons import EventReason
+from keepstep.state.elastic import same
+from keepstep.state.tree import SCALARS, flatten, unflatten
+
+CHANGED = "Settings have changed since the restored state was saved: {changes}"
+KEPT = "not applied, because training has changed it to {saved}"
+NEEDS_RETRY = "not applied, because a restart keeps the saved value. To change it, retry the job"
+SAMPLED = 1024  # values of an array, such as a table of rates
+LISTED = 12  # changes in one event
+
+
+@dataclass(frozen=True)
+class Change:
+    name: str
+    old: Any
+    new: Any
+    note: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.name} from {shown(self.old)} to {shown(self.new)}" + (f" ({self.note})" if self.note else "")
+
+
+def shown(value: Any) -> str:
+    if isinstance(value, Counter):
+        value = sorted(value.elements())
+    return f"{value:g}" if isinstance(value, float) else str(value)[:80]
+
+
+def plain(value: Any) -> Any:
+    """Return a tree of Python values that stands for ``value`` in a comparison."""
+    if type(value) in SCALARS and type(value) is not bytes:  # pickles of equal values may differ
+        return value
+    if isinstance(value, dict):
+        items = {key if type(key) in (str, int) else str(key): plain(item) for key, item in value.items()}
+        return Counter(items) if isinstance(value, Counter) else items
+    if isinstance(value, list | tuple):
+        return (list if isinstance(value, list) else tuple)(map(plain, value))
+    if hasattr(value, "shape") and hasattr(value, "tolist"):
+        size = math.prod(value.shape)
+        sample = value.reshape(-1)[:: size // SAMPLED | 1].tolist()
+        return sample[0] if size == 1 else f"{size} values with checksum {zlib.crc32(repr(sample).encode()):08x}"
+    return type(value).__name__
+
+
+def changes_between(name: str, old: Any, new: Any) -> Iterator[Change]:
+    """Yield the differences of two results of ``plain``. An entry that only one has is none."""
+    if type(old) is dict and type(new) is dict:
+        for key in old:
+            yield from changes_between(f"{name}.{str(key).lstrip('_')}", old[key], new[key]) if key in new else ()
+    elif type(old) is list and type(new) is list and len(old) == len(new) and not SCALARS.issuperset(map(type, old)):
+        for i, pair in enumerate(zip(old, new, strict=True)):
+            yield from changes_between(f"{name}.{i}", *pair)
+    elif old != new and not same(old, new):
+        yield Change(name, old, new)
+
+
+def merged(old: Any, new: Any, saved: Any) -> Any:
+    """Return the tree ``saved`` with the values that the script has changed and training has not. ``old`` is a result of ``plain``."""
+    if same(old, plain(new)):
+        return saved
+    if type(old) is type(new) is type(saved) is dict:
+        return {key: merged(old[key], new[key], item) if key in old and key in new else item for key, item in saved.items()}
+    return new if same(old, plain(saved)) else saved
+
+
+def rescaled(old: float, new: float, saved: float) -> float:
+    """Return the rate ``new``, reduced by the factor by which training has reduced ``old`` to ``saved``."""
+    if new == old:
+        return saved
+    return new if not old or math.isclose(old, saved) else saved * (new / old)
+
+
+def is_close(a: Any, b: Any) -> bool:
+    return math.isclose(a, b) if isinstance(a, float) and isinstance(b, float) else bool(a == b)
+
+
+@cache
+def _constructor_arguments(kind: type) -> frozenset[str]:
+    constructors = (vars(base).get("__init__") for base in kind.__mro__)
+    return frozenset(name for each in constructors if inspect.isfunction(each) for name in inspect.signature(each).parameters)
+
+
+def _arguments(owner: Any) -> dict[str, Any]:
+    """Return the numbers that an object keeps under the names of its constructor's arguments, such as ``patience`` or ``decay``."""
+    if type(owner).__module__.startswith("keepstep.") or hasattr(type(owner), "__iter__"):  # data, whose position depends on them
+        return {}
+    kind: type = type(owner)
+    fields = getattr(owner, "__dict__", {})
+    return {name: value for name, value in fields.items() if type(value) in (int, float) and name in _constructor_arguments(kind)}
+
+
+class Settings:
+    """The settings of the parts. Create it before they are restored. Subclasses add the optimizers of a framework."""
+
+    def __init__(self, parts: Mapping[str, Any]) -> None:
+        held = (getattr(part, "__dict__", {}).get("attribute_owners", {}) for part in parts.values())  # callbacks, see ``attributes``
+        self._owners = {name: owner for owners in held for name, owner in owners.items()}
+        self._objects = self._owners | {name: part for name, part in parts.items() if self.has_arguments(part)}
+        self._arguments = {name: found for name, owner in self._objects.items() if (found := _arguments(owner))}
+        self._text: str | None = None
+        self._old: dict[str, Any] = {}
+        self._optimizer_changes: list[Change] = []
+        self._argument_changes: list[Change] = []
+        self.is_other_job = False  # than the one that saved the restored state
+        self.is_rebuilt = False  # the script may have built its parts as they were at the restored step
+
+    def has_arguments(self, part: Any) -> bool:
+        """Whether the part's settings are plain attributes that its ``load_state_dict`` may overwrite."""
+        return hasattr(type(part), "load_state_dict")
+
+    def optimizers(self) -> dict[str, Any]:
+        """Return the settings of the optimizers by name, as results of ``plain``."""
+        return {}
+
+    def merge_optimizers(self, parts: dict[str, Any], old: dict[str, Any]) -> tuple[dict[str, Any], list[Change]]:
+        """Apply what has changed since ``optimizers`` returned ``old``. Return the parts and the changes."""
+        return parts, []
+
+    def follow(self, parts: Mapping[str, Any]) -> None:
+        """Record the settings of optimizers that have replaced others."""
+        self._text = None
+
+    def find_overwritten(self) -> list[Change]:
+        """Return the rates that the script has set itself between ``merge_optimizers`` and the end of its first step."""
+        return []
+
+    def state(self) -> str:
+        """Return the record for a snapshot. It is text, so that snapshots need not walk through it."""
+        if self._text is None:
+            record = {"arguments": self._arguments, "optimizers": self.optimizers()}
+            self._text = json.dumps(flatten(record)[0])
+        return self._text
+
+    def load(self, text: str | None, is_other_job: bool, is_rebuilt: bool = False) -> None:
+        """Take the record of the restored snapshot, a result of ``state``."""
+        self._old = unflatten(json.loads(text), []) if text else {}
+        self.is_other_job, self.is_rebuilt = is_other_job, is_rebuilt
+
+    def merge(self, parts: dict[str, Any]) -> dict[str, Any]:
+        """Apply the changed settings to parts that were just restored, and return them."""
+        if self._old:
+            parts, self._optimizer_changes = self.merge_optimizers(parts, self._old["optimizers"])
+            self._argument_changes = list(self._merge_arguments(self._old["arguments"]))
+        return parts
+
+    def _merge_arguments(self, before: dict[str, Any]) -> Iterator[Change]:
+        for name, arguments in self._arguments.items():
+            owner = self._objects[name]
+            for key, new in arguments.items():
+                old, saved = before.get(name, {}).get(key, new), getattr(owner, key, new)
+                if old == new or same(old, new) or (saved == new and name not in self._owners):
+                    continue
+                note = ""
+                if saved == old and self.is_other_job:
+                    setattr(owner, key, new)
+                elif saved == old:  # the job is unchanged, so the value differs at every start, as a drawn seed does
+                    note = NEEDS_RETRY
+                    arguments[key], self._text = old, None  # so that a retry still sees the change
+                elif saved != new:
+                    note = KEPT.format(saved=shown(saved))
+                yield Change(f"{name}.{key}", old, new, note)
+
+    @property
+    def changed_names(self) -> list[str]:
+        """The settings that were changed on purpose, so that training should not continue as before."""
+        arguments = self._argument_changes if self.is_other_job else []
+        return [change.name for change in self._optimizer_changes + arguments][:LISTED]
+
+    @property
+    def redrawn_names(self) -> list[str]:
+        """The fractional arguments that have another value, as in a random search. Whole numbers may be seeds."""
+        return [change.name for change in self._argument_changes if isinstance(change.new, float)][:LISTED]
+
+    def events(self) -> list[tuple[EventReason, str]]:
+        """Return what the job should report. Call it once, in the first step."""
+        self._old = {}
+        changes = self.find_overwritten() + self._optimizer_changes + self._argument_changes
+        return [(EventReason.SETTINGS_CHANGED, CHANGED.format(changes=listed(changes)))] if changes else []
+
+
+def listed(changes: Sequence[Change]) -> str:
+    more = f"; and {len(changes) - LISTED} more" if len(changes) > LISTED else ""
+    return "; ".join(map(str, changes[:LISTED])) + more

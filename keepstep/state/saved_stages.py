@@ -1,0 +1,81 @@
+"""How a snapshot holds the stages of its job. PURE.
+
+The current stage fills both trees as if it were the only one. The others are listed under the key STAGES, in each tree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from keepstep.state.rank_local import OwnState
+from keepstep.state.saved_arrays import loaded
+from keepstep.state.stage_keys import StageKey
+
+STAGES = "keepstep:stages"
+REPLICA = "keepstep:replica"  # see ``OwnState.has_own_replica``
+HYPERPARAMETERS = "hyperparameters"  # the last field of a key is attached state, because release 0.2 reads no longer keys
+SOURCE_FOLDERS = "source_folders"  # attached to the state of ``start_from`` until its stage saves its own: see ``RestoreFrom``
+
+
+@dataclass(frozen=True)
+class SavedStage:
+    """The state of a stage after its own step ``steps``. ``generators`` names the parts that are random generators."""
+
+    key: StageKey
+    steps: int
+    generators: list[str]
+    shared: Any
+    own: OwnState
+    finished: bool = False  # the script went on to another stage after this step
+    reseed: tuple[str, ...] = ()  # random generators that need a new seed, because this rank is new; not saved
+
+    def split(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return its trees as they are saved: (shared, own)."""
+        return ({}, self.own.tree() | {REPLICA: self.shared}) if self.own.has_own_replica else (self.shared, self.own.tree())
+
+    def loaded(self, parts: bool = True) -> SavedStage:
+        """Return it with its saved arrays read, if need be except for those of the ``parts``. Raises StateUnavailable."""
+        own = OwnState(**loaded(vars(self.own) | {"parts": {}}) | {"parts": loaded(self.own.parts) if parts else self.own.parts})
+        return replace(self, shared=loaded(self.shared) if parts else self.shared, own=own)
+
+
+def pack(stages: Sequence[SavedStage], current: int) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the two trees of a snapshot: (state that is equal on all ranks, state of this rank)."""
+    shared, own = stages[current].split()
+    if len(stages) > 1:
+        shared = shared | {STAGES: [None if i == current else stage.split()[0] for i, stage in enumerate(stages)]}
+    rows = [
+        ([*vars(stage.key).values()][:-1], stage.steps, stage.generators, stage.finished, None if i == current else stage.split()[1])
+        for i, stage in enumerate(stages)
+    ]
+    return shared, own | {STAGES: rows}
+
+
+def unpack(step: int, shared: dict[str, Any], own: dict[str, Any]) -> tuple[list[SavedStage], int]:
+    """Return the arguments of ``pack`` for the snapshot of the job's ``step``."""
+    shared, own = dict(shared), dict(own)
+    rows = own.pop(STAGES, None) or [([""], step, [], False, None)]  # written before jobs had stages
+    others = shared.pop(STAGES, [None])
+    stages = [
+        SavedStage(StageKey(*key), steps, generators, *_join(its_shared if its_own else shared, its_own or own), finished)
+        for (key, steps, generators, finished, its_own), its_shared in zip(rows, others, strict=True)
+    ]
+    return list(map(_complete_key, stages)), others.index(None)
+
+
+def _join(shared: Any, own: dict[str, Any]) -> tuple[Any, OwnState]:
+    """Undo ``SavedStage.split``."""
+    own = dict(own)
+    return own.pop(REPLICA, shared), OwnState.from_tree(own)
+
+
+def _complete_key(stage: SavedStage) -> SavedStage:
+    return replace(stage, key=replace(stage.key, hyperparameters=str(stage.own.attached.get(HYPERPARAMETERS, ""))))
+
+
+def own_states(own: dict[str, Any]) -> list[tuple[list[str], OwnState]]:
+    """Return (generators, own state) of each stage, without the shared tree."""
+    stages, _ = unpack(0, {STAGES: [None] * len(own.get(STAGES) or [None])}, own)
+    return [(stage.generators, stage.own) for stage in stages]

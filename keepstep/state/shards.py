@@ -1,0 +1,189 @@
+"""Finds which pieces of saved shards make up a wanted part of an array. PURE.
+
+In a state tree, a shard is the node ``{SHARDED: global shape, "placements": names, "pieces": [[offset, array], ...]}``. Each rank saves one
+piece, and joining the ranks' nodes gives one node. An offset is None if the piece is not a box of the whole array; such state can be
+restored only with the same layout. Values that only some ranks hold are in a node ``{SCATTERED: {key: value}}``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from keepstep.state.saved_arrays import Holder, LazyList, Reads, SavedArray
+from keepstep.state.tree import SHARDED as SHARDED
+from keepstep.state.tree import StateError
+
+SCATTERED = "keepstep:scattered"
+ARRAY = "keepstep:jax"  # a JAX array is ``{ARRAY: description, "data": an array or a shard}``
+FLAT = "keepstep:flat"  # a flattened array is ``{FLAT: its real shape, "data": a shard with one dimension}``
+ENGINE = "keepstep:deepspeed"  # beside the weights of a module: the rest of its engine's state
+SUBCLASS = "keepstep:subclass"  # a tensor subclass is ``{SUBCLASS: its class, "inner": {attribute: an array or a node}, ...}``
+
+
+@dataclass(frozen=True, slots=True)
+class Box:
+    """A part of an array. ``offset`` and ``shape`` are in elements."""
+
+    offset: tuple[int, ...]
+    shape: tuple[int, ...]
+
+    @property
+    def size(self) -> int:
+        return math.prod(self.shape)
+
+
+@dataclass(frozen=True, slots=True)
+class Copy:
+    """Copy ``source`` of the piece with index ``piece`` to ``target`` of the wanted array."""
+
+    piece: int
+    source: tuple[slice, ...]
+    target: tuple[slice, ...]
+
+
+def whole(shape: Sequence[int]) -> Box:
+    return Box((0,) * len(shape), tuple(shape))
+
+
+def plan_copies(wanted: Box, pieces: Sequence[Box]) -> list[Copy]:
+    """Return the copies that fill ``wanted``, each element once. If pieces overlap, the first is used. Raises StateError for missing
+    elements."""
+    copies = []
+    missing = [wanted] if wanted.size else []
+    for number, piece in enumerate(pieces):
+        left: list[Box] = []
+        for box in missing:
+            common = overlap(box, piece)
+            if common is None:
+                left.append(box)
+                continue
+            copies.append(Copy(number, _within(common, piece), _within(common, wanted)))
+            left += _without(box, common)
+        if not (missing := left):
+            break
+    if missing:
+        lacking = sum(box.size for box in missing)
+        raise StateError(f"{lacking} of {wanted.size} elements are missing in the saved shards, the first at {list(missing[0].offset)}")
+    return copies
+
+
+def overlap(a: Box, b: Box) -> Box | None:
+    starts = [max(x, y) for x, y in zip(a.offset, b.offset, strict=True)]
+    ends = [min(x + n, y + m) for x, n, y, m in zip(a.offset, a.shape, b.offset, b.shape, strict=True)]
+    if any(end <= start for start, end in zip(starts, ends, strict=True)):
+        return None
+    return Box(tuple(starts), tuple(end - start for start, end in zip(starts, ends, strict=True)))
+
+
+def _without(box: Box, hole: Box) -> list[Box]:
+    """Return ``box`` without ``hole``, which is inside it, as at most two slabs per dimension."""
+    slabs = []
+    offset, shape = list(box.offset), list(box.shape)
+    for d in range(len(shape)):
+        before = hole.offset[d] - offset[d]
+        after = offset[d] + shape[d] - hole.offset[d] - hole.shape[d]
+        for start, length in ((offset[d], before), (hole.offset[d] + hole.shape[d], after)):
+            if length:
+                slabs.append(Box((*offset[:d], start, *offset[d + 1 :]), (*shape[:d], length, *shape[d + 1 :])))
+        offset[d], shape[d] = hole.offset[d], hole.shape[d]
+    return slabs
+
+
+def _within(part: Box, of: Box) -> tuple[slice, ...]:
+    return tuple(slice(p - o, p - o + n) for p, o, n in zip(part.offset, of.offset, part.shape, strict=True))
+
+
+def is_sharded(node: Any) -> bool:
+    return isinstance(node, dict) and SHARDED in node
+
+
+def is_flat(node: Any) -> bool:
+    return isinstance(node, dict) and FLAT in node
+
+
+def is_subclass(node: Any) -> bool:
+    return isinstance(node, dict) and SUBCLASS in node
+
+
+def sharded(shape: Sequence[int], placements: Sequence[str], offset: Sequence[int] | None, piece: Any) -> dict[str, Any]:
+    return {SHARDED: list(shape), "placements": list(placements), "pieces": [[None if offset is None else list(offset), piece]]}
+
+
+def join_shards(path: str, nodes: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Join the nodes of several ranks. Raises StateError if they belong to different arrays, or if their pieces are not boxes."""
+    first = nodes[0]
+    pieces = []
+    for node in nodes:
+        if node[SHARDED] != first[SHARDED]:
+            raise StateError(f"state at {path}: ranks saved arrays of different shapes, {first[SHARDED]} and {node[SHARDED]}")
+        for offset, piece in node["pieces"]:
+            if offset is None:
+                raise StateError(
+                    f"state at {path}: the placement {' x '.join(node['placements'])} works only with the number of ranks that saved it"
+                )
+            pieces.append([offset, piece])
+    return {SHARDED: first[SHARDED], "placements": first["placements"], "pieces": pieces}
+
+
+def boxes(node: dict[str, Any]) -> list[Box]:
+    return [Box(tuple(offset), tuple(piece.shape)) for offset, piece in node["pieces"]]
+
+
+class Places:
+    """Where several old ranks have their pieces of an array, as (rank, offset, shape). Arrays that are sharded alike share this object."""
+
+    def __init__(self, rows: Sequence[tuple[Any, ...]], near: int) -> None:
+        self.rows, self._near = rows, near
+        self._found: dict[Box, list[int]] = {}
+
+    def touching(self, wanted: Box) -> list[int]:
+        """Return the indices of the rows that overlap ``wanted``. Of replicas, it takes the rank nearest to ``near``."""
+        if wanted not in self._found:
+            found = list(range(len(self.rows)))
+            for d, (start, length) in enumerate(zip(wanted.offset, wanted.shape, strict=True)):
+                found = [i for i in found if start - self.rows[i][2][d] < self.rows[i][1][d] < start + length and self.rows[i][2][d]]
+            found.sort(key=lambda i: -abs(self.rows[i][0] - self._near))
+            self._found[wanted] = sorted({(*self.rows[i][1], *self.rows[i][2]): i for i in found}.values())
+        return self._found[wanted]
+
+
+class Spread(LazyList):
+    """The pieces of an array after a resize. Each source is a piece, and the places of those that differ from it only in their box.
+
+    ``holder`` returns that of an old rank."""
+
+    def __init__(self, sources: Sequence[tuple[SavedArray, Places]], holder: Callable[[int], Holder]) -> None:
+        self._sources, self._holder = sources, holder
+        self._made: dict[tuple[SavedArray, int], list[Any]] = {}
+
+    def __len__(self) -> int:
+        return sum(len(places.rows) for _, places in self._sources)
+
+    def __getitem__(self, index: Any) -> Any:
+        for like, places in self._sources:
+            if index < len(places.rows):
+                return self._piece(like, places, index)
+            index -= len(places.rows)
+        raise IndexError(index)
+
+    def touching(self, wanted: Box) -> list[list[Any]]:
+        return [self._piece(like, places, index) for like, places in self._sources for index in places.touching(wanted)]
+
+    def _piece(self, like: SavedArray, places: Places, index: int) -> list[Any]:
+        if (like, index) not in self._made:
+            rank, offset, shape = places.rows[index]
+            spec = replace(like.spec, shape=tuple(shape), size=math.prod(shape) * like.dtype.itemsize)
+            self._made[like, index] = [offset, SavedArray(spec, self._holder(rank))]
+        return self._made[like, index]
+
+
+def read_box(reads: Reads, node: dict[str, Any], wanted: Box, target: Any) -> Any:
+    """Let ``reads`` fill ``target`` with a box of the node's array, and return ``target``. Raises StateError for missing elements."""
+    if isinstance(node["pieces"], Spread):
+        node = {"pieces": node["pieces"].touching(wanted)}
+    for copy in plan_copies(wanted, boxes(node)):
+        reads.add(node["pieces"][copy.piece][1], target[(*copy.target, ...)], copy.source)
+    return target

@@ -1,0 +1,78 @@
+"""Read, adopt and end the processes below this one. Uses only /proc, because a job's interpreter may lack psutil."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import signal
+import time
+from collections.abc import Collection, Iterator
+
+from keepstep.system.process_stat import read_process_stat
+
+_PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
+
+
+def adopt_orphans() -> frozenset[int]:
+    """Make this process the parent of every orphan below it. Returns the children that it already has."""
+    ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    return frozenset(children())
+
+
+@contextlib.contextmanager
+def not_adopting() -> Iterator[None]:
+    """Suspend ``adopt_orphans``, to start a daemon that outlives this process."""
+    prctl, before = ctypes.CDLL(None).prctl, ctypes.c_int()
+    prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(before), 0, 0, 0)
+    prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+    try:
+        yield
+    finally:
+        prctl(_PR_SET_CHILD_SUBREAPER, before.value, 0, 0, 0)
+
+
+def end_orphans(own: Collection[int], wait_s: float = 5.0) -> None:
+    """Send SIGKILL to all descendants of this process, except its children in ``own`` and theirs, until none is left.
+
+    Unlike a search for a job's mark, this finds processes that cleared their environment."""
+    deadline = time.monotonic() + wait_s
+    while (orphans := set(children()) - set(own)) and time.monotonic() < deadline:
+        for pid in [*orphans, *(p for orphan in orphans for p in descendants(orphan))]:
+            send_signal(pid, signal.SIGKILL)
+        for pid in orphans:
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(pid, os.WNOHANG)
+        time.sleep(0.005)
+
+
+def send_signal(pid: int, number: int) -> None:
+    """Send a signal to a process, unless it is gone."""
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, number)
+
+
+def children(pid: int | str = "self") -> list[int]:
+    """Return the pids of a process's children, from all of its threads. Raises OSError if it is gone."""
+    found: list[int] = []
+    for task in os.listdir(f"/proc/{pid}/task"):
+        with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{task}/children", "rb") as file:
+            found += map(int, file.read().split())
+    return found
+
+
+def descendants(pid: int) -> list[int]:
+    """Return the pids of all descendants of a process, parents before their children."""
+    found = [pid]
+    for one in found:  # the list grows while we walk it
+        with contextlib.suppress(OSError):
+            found += children(one)
+    return found[1:]
+
+
+def os_state(pid: int) -> str | None:
+    """Return the state in /proc (R, S, D, T or Z); None if the process is gone."""
+    try:
+        return read_process_stat(pid).state
+    except OSError:
+        return None

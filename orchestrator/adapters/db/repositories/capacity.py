@@ -1,0 +1,58 @@
+"""The cluster's GPU seconds by hour, for the idle GPUs in usage reports."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+from typing import NamedTuple
+
+from sqlalchemy import Connection, Engine, case, func, insert, select, update
+
+from orchestrator.adapters.db.engine import reading
+from orchestrator.adapters.db.tables import CAPACITY, PERIODS
+from orchestrator.core.ledger.idle_gpus import Capacity, Hours, Labels
+from orchestrator.core.model.periods import HOUR
+from orchestrator.core.nodes.records import DAY
+
+_AMOUNTS = tuple(vars(Capacity()))
+
+
+class CapacitySum(NamedTuple):
+    """The hours of one day with the same labels and prices. ``start``: of the first."""
+
+    start: float
+    labels: Labels
+    seconds: Capacity
+
+
+class SqlCapacity:
+    """Thread-safe. Raises Unavailable."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def sums(self, since: float, until: float, price_changes: Collection[float]) -> list[CapacitySum]:
+        """Return the oldest first. No sum reaches across one of ``price_changes``. Times are Unix seconds."""
+        start = CAPACITY.c.start
+        query = select(func.min(start), CAPACITY.c.labels, *(func.sum(CAPACITY.c[name]) for name in _AMOUNTS))
+        query = query.where(start >= since, start < until).group_by(CAPACITY.c.day, CAPACITY.c.labels).order_by(func.min(start))
+        if price_changes:
+            query = query.group_by(case(*((start < at, number) for number, at in enumerate(sorted(price_changes)))))
+        with reading(self._engine) as connection:
+            found = connection.execute(query).all()
+        return [CapacitySum(at, tuple(json.loads(labels).items()), Capacity(*amounts)) for at, labels, *amounts in found]
+
+    def first_record(self) -> float | None:
+        """Return the start of the first hour with a record of capacity or of a job, in Unix seconds."""
+        with reading(self._engine) as connection:
+            starts = [connection.execute(select(func.min(table.c.start))).scalar() for table in (CAPACITY, PERIODS)]
+        return min((start // HOUR * HOUR for start in starts if start is not None), default=None)
+
+
+def add_hours(connection: Connection, hours: Hours) -> None:
+    """Only the leading server calls this, so no other can insert the same row."""
+    for (start, labels), seconds in hours.items():
+        key = {"start": start, "labels": json.dumps(dict(labels))}
+        more = {name: CAPACITY.c[name] + amount for name, amount in vars(seconds).items()}
+        if not connection.execute(update(CAPACITY).filter_by(**key).values(more)).rowcount:
+            connection.execute(insert(CAPACITY), key | vars(seconds) | {"day": start // DAY * DAY})

@@ -1,0 +1,40 @@
+"""GPU use over time, of nodes and of jobs. ``gpu_use.history_slot`` bounds the rows of each."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+
+from pydantic import TypeAdapter
+from sqlalchemy import Connection, Table, select
+
+from orchestrator.adapters.db.statements import upsert
+from orchestrator.adapters.db.tables import JOB_GPU_SAMPLES, NODE_GPU_SAMPLES
+from orchestrator.core.insights.gpu_use import GpuSample, history_slot, summarize_gpus
+from workers.contract.health import GpuUsage, Usage
+
+_SAMPLE = TypeAdapter(GpuSample)
+
+
+def add_samples(connection: Connection, usage: Mapping[str, Usage], at: float) -> None:
+    """Add a sample for each node that has GPUs, and for each job on them. ``usage``: by node name. ``at``: Unix seconds."""
+    by_node = {name: sample.gpus for name, sample in usage.items() if sample.gpus}
+    by_job = defaultdict[str, list[GpuUsage]](list)
+    for gpus in by_node.values():
+        for gpu in gpus:
+            if gpu.job_id is not None:
+                by_job[gpu.job_id].append(gpu)
+    _write_samples(connection, NODE_GPU_SAMPLES, by_node, at)
+    _write_samples(connection, JOB_GPU_SAMPLES, by_job, at)
+
+
+def read_samples(connection: Connection, table: Table, owner: str) -> list[GpuSample]:
+    """Return the samples of one node or job, oldest first."""
+    texts = connection.execute(select(table.c.sample).where(table.c.owner == owner)).scalars()
+    return sorted(map(_SAMPLE.validate_json, texts), key=lambda sample: sample.at)
+
+
+def _write_samples(connection: Connection, table: Table, by_owner: Mapping[str, Sequence[GpuUsage]], at: float) -> None:
+    slot = history_slot(at)
+    samples = {owner: _SAMPLE.dump_json(summarize_gpus(gpus, at)).decode() for owner, gpus in by_owner.items()}
+    upsert(connection, table, [{"owner": owner, "slot": slot, "sample": text} for owner, text in samples.items()], ("owner", "slot"))

@@ -1,0 +1,97 @@
+"""The reconciler's lease: one row that says which server leads.
+
+``guard`` checks the lease inside a transaction. No server can take the lease until that transaction ends; renewals still work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from sqlalchemy import URL, Connection, Engine, case, exists, null, select, update
+
+from keepstep.client.errors import SettingsError
+from orchestrator.adapters.db.engine import reading, sqlite_path, writing
+from orchestrator.adapters.db.tables import ATTEMPTS, LEASES
+from orchestrator.core.lease import Lease
+from orchestrator.core.model.states import AttemptState
+from orchestrator.errors import LeaseLost
+from workers.system.private_files import lock_file
+
+RECONCILER = "reconciler"
+_MINE = LEASES.c.name == RECONCILER
+_MAY_RUN = sorted(state.value for state in AttemptState if state is not AttemptState.ENDED)
+_LEASE = select(LEASES.c.fence, LEASES.c.holder, LEASES.c.cluster, LEASES.c.beats, LEASES.c.passed_at).where(_MINE)
+_NEWEST = select(LEASES.c.fence).where(_MINE).with_for_update(read=True, key_share=True)
+
+
+class SqlLeases:
+    """Implements orchestrator.ports.Leases."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def lease(self) -> Lease:
+        with reading(self._engine) as connection:
+            return Lease(*connection.execute(_LEASE).one())
+
+    def take(self, known: Lease, holder: str, cluster: str) -> Lease | None:
+        """Take the lease with the next fence. None if it has changed since it was read as ``known``."""
+        taken = replace(known, fence=known.fence + 1, holder=holder, cluster=cluster, beats=known.beats + 1, passed_at=None)
+        return taken if self._replace(known, taken) else None
+
+    def renew(self, lease: Lease, passed_at: float | None) -> Lease | None:
+        """Return the renewed lease. None if another server took it."""
+        renewed = replace(lease, beats=lease.beats + 1, passed_at=passed_at)
+        return renewed if self._replace(lease, renewed, any_beat=True) else None
+
+    def release(self, fence: int, *, cluster_gone: bool = False) -> None:
+        may_run = exists().where(ATTEMPTS.c.state.in_(_MAY_RUN))
+        cluster = null() if cluster_gone else case((may_run, LEASES.c.cluster), else_=null())
+        released = {"holder": None, "cluster": cluster, "beats": LEASES.c.beats + 1}
+        with writing(self._engine) as connection:
+            connection.execute(update(LEASES).where(_MINE, LEASES.c.fence == fence).values(released))
+
+    def reset(self, at_least: int) -> int:
+        """Free the lease of a database that no server uses, and raise its fence. Return the fence. The cluster stays."""
+        fence = max(self.lease().fence, at_least)
+        with writing(self._engine) as connection:
+            connection.execute(update(LEASES).where(_MINE).values(fence=fence, holder=None, passed_at=None))
+        return fence
+
+    def _replace(self, before: Lease, after: Lease, *, any_beat: bool = False) -> bool:
+        unchanged = [_MINE, LEASES.c.fence == before.fence] + ([] if any_beat else [LEASES.c.beats == before.beats])
+        values = {"holder": after.holder, "cluster": after.cluster, "beats": after.beats, "passed_at": after.passed_at}
+        if after.fence != before.fence:  # PostgreSQL locks the key for any assignment, even of the same value
+            values["fence"] = after.fence
+        with writing(self._engine) as connection:
+            return connection.execute(update(LEASES).where(*unchanged).values(values)).rowcount == 1
+
+
+def guard(connection: Connection, fence: int) -> None:
+    """Keep other servers from taking the lease until the transaction ends. Raises LeaseLost if ``fence`` is no longer the newest."""
+    newest = connection.execute(_NEWEST).scalar_one()
+    if newest != fence:
+        raise LeaseLost(f"another server took over: its lease is {newest}, this server's was {fence}")
+
+
+class OtherServer(SettingsError):
+    """Another server uses this SQLite file."""
+
+
+@contextmanager
+def only_server(url: str | URL) -> Iterator[bool]:
+    """Reserve a SQLite file for this server and yield True; yield False for other databases. Raises OtherServer if it is in use."""
+    if (path := sqlite_path(url)) is None:
+        yield False
+        return
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    # Lock a separate file: closing any descriptor of the database would drop SQLite's own locks.
+    with lock_file(path.with_name(f"{path.name}.lock")) as locked:
+        if not locked:
+            raise OtherServer(
+                f"database_url: another server already uses {path}, and SQLite supports only one; "
+                "to run several servers, set KEEPSTEP_DATABASE_URL to a PostgreSQL database"
+            )
+        yield True

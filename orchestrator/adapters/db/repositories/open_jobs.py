@@ -1,0 +1,118 @@
+"""Reads the jobs that the reconciler handles, but fetches only the rows that have changed.
+
+Each read compares the stamps of all jobs with those that it knows. So neither the writer nor the order of commits matters. Stamps are
+random, so a restored database cannot repeat one for another content, as it can with a version.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import Any
+
+from sqlalchemy import Connection, Engine, Text, and_, bindparam, exists, func, select
+
+from orchestrator.adapters.db.engine import reading_snapshot
+from orchestrator.adapters.db.results import named
+from orchestrator.adapters.db.rows import value
+from orchestrator.adapters.db.tables import ATTEMPTS, JOB_STAMPS, JOBS
+from orchestrator.core.model.entities import Attempt, Job
+from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.errors import Unreadable
+
+_log = logging.getLogger(__name__)
+BATCH = 1000  # ids in a statement
+
+# One text each, because SQLite gives up the interpreter lock for each row.
+_STAMPS = select(func.aggregate_strings(JOB_STAMPS.c.job_id + " " + JOB_STAMPS.c.stamp.cast(Text), ","))
+_ENDED_WITH_GROUP = select(func.aggregate_strings(ATTEMPTS.c.job_id, ",")).where(
+    ATTEMPTS.c.state.in_([state.value for state in AttemptState if state is not AttemptState.ENDED]),
+    ~exists().where(JOB_STAMPS.c.job_id == ATTEMPTS.c.job_id),
+)
+_LISTING = select(_STAMPS.scalar_subquery(), _ENDED_WITH_GROUP.scalar_subquery())
+# Thousands of members may wait at a rung, and the reconciler has nothing to do for them.
+_RESTS = and_(
+    JOBS.c.state == JobState.SUSPENDED.value,
+    JOBS.c.desired != Desired.CANCEL.value,
+    JOBS.c.stop_at.is_not(None),
+    func.coalesce(JOBS.c.step, 0) >= JOBS.c.stop_at,
+)
+_IS_SET = JOBS.c.kind.in_(("sweep", "study"))  # with kind = 'job', SQLite would go through that index
+_ROWS = (
+    select(JOBS, ATTEMPTS)
+    .join(ATTEMPTS, and_(ATTEMPTS.c.job_id == JOBS.c.id, ATTEMPTS.c.number == JOBS.c.attempt), isouter=True)
+    .where(JOBS.c.id.in_(bindparam("ids", expanding=True)), ~_IS_SET, ~_RESTS)
+)
+
+
+@dataclass(frozen=True)
+class _Read:
+    """One moment of the database. ``stamps``: each is "ID STAMP". ``unstamped``: ids of final jobs whose group is not removed yet."""
+
+    text: str | None = None
+    stamps: frozenset[str] = frozenset()
+    unstamped: frozenset[str] = frozenset()
+    jobs: dict[str, Job] = field(default_factory=dict)  # oldest first
+    attempts: dict[str, Attempt] = field(default_factory=dict)
+
+
+class OpenJobs:
+    """Thread-safe, because a read replaces the last one whole, and can start from any earlier one."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._last = _Read()
+
+    def read(self) -> tuple[list[Job], dict[str, Attempt]]:
+        """Return the jobs, oldest first, and their newest attempts. Unchanged ones are the same objects as before."""
+        last = self._last
+        with reading_snapshot(self._engine) as connection:
+            text, ended = connection.execute(_LISTING).one()
+            stamps = last.stamps if text == last.text else _split(text)
+            unstamped = _split(ended)
+            changed = set() if stamps is last.stamps else {stamp.partition(" ")[0] for stamp in stamps ^ last.stamps}
+            changed |= unstamped | last.unstamped
+            rows = _fetch(connection, sorted(changed))
+        if changed:
+            last = self._last = _Read(text, stamps, unstamped, *_merge(last, changed, unstamped, rows))
+        return list(last.jobs.values()), dict(last.attempts)
+
+
+def _split(text: str | None) -> frozenset[str]:
+    return frozenset(text.split(",") if text else ())
+
+
+def _fetch(connection: Connection, ids: Sequence[str]) -> list[Any]:
+    batches = (ids[first : first + BATCH] for first in range(0, len(ids), BATCH))
+    return [columns for batch in batches for columns in connection.execute(_ROWS, {"ids": batch}).all()]
+
+
+def _merge(last: _Read, changed: set[str], unstamped: frozenset[str], rows: Sequence[Any]) -> tuple[dict[str, Job], dict[str, Attempt]]:
+    jobs, gone = dict(last.jobs), set(changed)
+    attempts = {job_id: attempt for job_id, attempt in last.attempts.items() if job_id not in changed}
+    is_sorted = True
+    for job, attempt in filter(None, map(_decode, rows)):
+        if job.state.final and job.id not in unstamped:
+            continue
+        is_sorted = is_sorted and job.id in jobs and jobs[job.id].created_at == job.created_at
+        jobs[job.id] = job
+        gone.remove(job.id)
+        if attempt is not None:
+            attempts[job.id] = attempt
+    for job_id in gone:
+        jobs.pop(job_id, None)
+    if not is_sorted:
+        jobs = {job.id: job for job in sorted(jobs.values(), key=attrgetter("created_at", "id"))}
+    return jobs, {job_id: attempts[job_id] for job_id in jobs if job_id in attempts}
+
+
+def _decode(columns: Sequence[Any]) -> tuple[Job, Attempt | None] | None:
+    width = len(JOBS.columns)
+    try:
+        job = value(Job, JOBS, named(JOBS, columns[:width]))
+        return job, value(Attempt, ATTEMPTS, named(ATTEMPTS, columns[width:])) if columns[width] is not None else None
+    except Unreadable as error:
+        _log.exception("%s; KeepStep ignores this job until the record is repaired", error, extra={"job": error.job_id})
+        return None

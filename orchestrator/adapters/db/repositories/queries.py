@@ -1,0 +1,233 @@
+"""What people can ask about jobs and their history."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any, TypeVar
+
+from sqlalchemy import Connection, Engine, Executable, Row, Table, Text, bindparam, case, func, select
+
+from keepstep.reasons import WARNINGS
+from orchestrator.adapters.db import cursors
+from orchestrator.adapters.db.engine import reading
+from orchestrator.adapters.db.repositories.feed import SqlFeed
+from orchestrator.adapters.db.repositories.gpu_history import read_samples
+from orchestrator.adapters.db.repositories.job_lists import matching, page_of_jobs
+from orchestrator.adapters.db.repositories.metrics import figures
+from orchestrator.adapters.db.results import named, readable, select_without
+from orchestrator.adapters.db.rows import clean, value
+from orchestrator.adapters.db.tables import ATTEMPTS, CHECKPOINTS, EVENTS, INCIDENTS, JOB_GPU_SAMPLES, JOBS, LABELS
+from orchestrator.core.access.permissions import Permission
+from orchestrator.core.insights.gpu_use import GpuSample
+from orchestrator.core.insights.metrics import JobMetrics
+from orchestrator.core.model.entities import Attempt, Checkpoint, Event, Job
+from orchestrator.core.model.states import FINAL, JobState
+from orchestrator.errors import Refused
+from orchestrator.principal import Principal
+from workers.contract.messages import Incident
+
+T = TypeVar("T")
+FINAL_STATES = sorted(state.value for state in FINAL)
+OPEN_STATES = sorted(state.value for state in JobState if not state.final)
+
+# These run often, and building a statement takes longer than running it.
+_BY_ID = select(JOBS).where(JOBS.c.id == bindparam("ref"))
+_FINAL_LAST = case((JOBS.c.state.in_(FINAL_STATES), 1), else_=0)
+_BY_NAME = select(JOBS).where(JOBS.c.name == bindparam("ref")).order_by(_FINAL_LAST, JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(1)
+_BRIEF_ATTEMPTS = select_without(ATTEMPTS, nodes="[]", ranks="[]", meter="null")
+_BRIEF_INCIDENTS = select_without(INCIDENTS, excerpt="", stacks="{}")
+_WARNINGS = select(EVENTS).where(EVENTS.c.reason.in_([*map(str, WARNINGS)]), EVENTS.c.job_id.in_(bindparam("ids", expanding=True)))
+
+
+class JobQueries:
+    """Every method is one transaction. Raises Unavailable if the database does not respond, Unreadable if a requested record is damaged.
+    Lists skip such records. Thread-safe.
+
+    ``principal`` finds only the jobs of projects that it may view. Methods that take a job's id expect one that ``job`` has returned."""
+
+    def __init__(self, engine: Engine, principal: Principal) -> None:
+        self._engine, self.principal = engine, principal
+        projects = principal.reach(Permission.VIEW)
+        self._visible = () if projects is None else (JOBS.c.project.in_(sorted(projects)),)
+
+    @property
+    def feed(self) -> SqlFeed:
+        return SqlFeed(self._engine, self._visible)
+
+    def job(self, ref: str, project: str | None = None) -> Job | None:
+        """Load and authorize a job: the one with this id, else the newest with this name in ``project``; active jobs win.
+
+        Jobs that the principal may not view do not exist. Raises Forbidden if it lacks the request's permission for the job.
+        Without ``project``, raises Refused ``ambiguous_name`` if several projects have the name."""
+        if clean(ref) != ref:
+            return None
+        by_id = _BY_ID.where(*self._visible) if self._visible else _BY_ID
+        with reading(self._engine) as connection:
+            found = connection.execute(by_id, {"ref": ref}).first() or self._find_by_name(connection, ref, project)
+        return None if found is None else self._authorized(value(Job, JOBS, named(JOBS, found)))
+
+    def _find_by_name(self, connection: Connection, name: str, project: str | None) -> Row[Any] | None:
+        having_name = select(JOBS.c.project).where(JOBS.c.name == name, *self._visible).distinct()
+        projects = [project] if project else sorted(connection.scalars(having_name))
+        if len(projects) > 1:
+            text = f"several projects have a job with the name {name!r}: {', '.join(projects[:20])}"
+            raise Refused("ambiguous_name", f"{text}; use an id instead, which `keepstep ls` shows")
+        return connection.execute(_BY_NAME.where(JOBS.c.project.in_(projects), *self._visible), {"ref": name}).first()
+
+    def results_of(self, job: Job) -> Job:
+        """Return the best member of a sweep, and any other job itself."""
+        return job if job.results_id == job.id else self._one(Job, JOBS, select(JOBS).where(JOBS.c.id == job.results_id)) or job
+
+    def _authorized(self, job: Job) -> Job:
+        self.principal.audit(target=job.id, project=job.project)
+        self.principal.require(job.project)
+        return job
+
+    def active(self, name: str) -> list[str]:
+        """Return the ids of active jobs with this name, newest first, at most 20."""
+        if clean(name) != name:
+            return []
+        query = select(JOBS.c.id).where(JOBS.c.name == name, JOBS.c.state.in_(OPEN_STATES), *self._visible)
+        return [job.id for job in self._rows(query.order_by(JOBS.c.created_at.desc(), JOBS.c.id.desc()).limit(20))]
+
+    def jobs(
+        self,
+        state: str | None,
+        labels: dict[str, str],
+        limit: int,
+        after: str | None,
+        text: str = "",
+        active_first: bool = False,
+        project: str = "",
+        member_of: str = "",
+        user: str = "",
+    ) -> tuple[list[Job], str | None]:
+        """Return a page of jobs after the cursor ``after``, and the next cursor. ``text``: a part of the name or id. Raises BadCursor.
+
+        The newest job comes first. With ``active_first``, the states of ``ACTIVE`` come in order, then the jobs that ended last.
+        Members appear only if ``member_of`` is the id of their set."""
+        conditions = [*matching(state, labels, text, project, member_of, user), *self._visible]
+        with reading(self._engine) as connection:
+            return page_of_jobs(connection, conditions, limit, after, active_first)
+
+    def job_counts(self, labels: dict[str, str], text: str, project: str = "", user: str = "") -> dict[JobState, int]:
+        """Return how many jobs match in each state that has any."""
+        conditions = [*matching(None, labels, text, project, user=user), *self._visible]
+        query = select(JOBS.c.state, func.count()).where(*conditions).group_by(JOBS.c.state)
+        counts = {state: int(count) for state, count in self._rows(query)}
+        return {state: counts[state] for state in JobState if state in counts}
+
+    def active_members(self, set_id: str) -> list[str]:
+        """Return the ids of a set's members that have not ended."""
+        is_active = JOBS.c.state.in_([state.value for state in JobState if not state.final])
+        return [job.id for job in self._rows(select(JOBS.c.id).where(JOBS.c.member_of == set_id, is_active, *self._visible))]
+
+    def suspending_operator(self, job: Job) -> str | None:
+        """Return an operator who has suspended the job, its set, or one of its members."""
+        related = JOBS.c.id.in_([job.id, job.member_of]) | (JOBS.c.member_of == job.id)
+        found = self._rows(select(JOBS.c.suspended_by).where(related, JOBS.c.suspended_by.is_not(None)).limit(1))
+        return found[0].suspended_by if found else None
+
+    def jobs_by_id(self, job_ids: Collection[str]) -> dict[str, Job]:
+        """Return these jobs, as far as the principal may view them."""
+        found = self._rows(select(JOBS).where(JOBS.c.id.in_(job_ids), *self._visible))
+        return {job.id: job for job in readable(Job, JOBS, found)}
+
+    def job_names(self, job_ids: Collection[str]) -> dict[str, str]:
+        """Return the names of these jobs by id, as far as the principal may view them."""
+        return {job.id: job.name for job in self._rows(select(JOBS.c.id, JOBS.c.name).where(JOBS.c.id.in_(job_ids), *self._visible))}
+
+    def label_names(self, limit: int = 8) -> list[str]:
+        """Return the names of the labels that most jobs have."""
+        source = LABELS.join(JOBS) if self._visible else LABELS
+        query = select(LABELS.c.key).select_from(source).where(*self._visible).group_by(LABELS.c.key)
+        return [name for (name,) in self._rows(query.order_by(func.count().desc(), LABELS.c.key).limit(limit))]
+
+    def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
+        """Return the steps at which each job had incidents."""
+        steps = func.aggregate_strings(INCIDENTS.c.last_step.cast(Text), " ")  # much faster than a row for each
+        query = select(INCIDENTS.c.job_id, steps).where(INCIDENTS.c.job_id.in_(job_ids)).group_by(INCIDENTS.c.job_id)
+        return {job_id: [*map(int, found.split())] for job_id, found in self._rows(query) if found}
+
+    def attempts(self, job_id: str, *, brief: bool = False) -> list[Attempt]:
+        """Return all attempts, oldest first. ``brief``: without nodes, ranks and meter, which can take megabytes."""
+        query = _BRIEF_ATTEMPTS if brief else select(ATTEMPTS)
+        return readable(Attempt, ATTEMPTS, self._rows(query.where(ATTEMPTS.c.job_id == clean(job_id)).order_by(ATTEMPTS.c.number)))
+
+    def attempt(self, job_id: str, number: int) -> Attempt | None:
+        return self._one(Attempt, ATTEMPTS, select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.number == number))
+
+    def gpu_history(self, job_id: str) -> list[GpuSample]:
+        """Return the samples of a job's GPUs, oldest first."""
+        with reading(self._engine) as connection:
+            return read_samples(connection, JOB_GPU_SAMPLES, job_id)
+
+    def last_timed_attempt(self, job_id: str) -> Attempt | None:
+        """Return the newest attempt in which a rank measured its steps."""
+        query = select(ATTEMPTS).where(ATTEMPTS.c.job_id == clean(job_id), ATTEMPTS.c.ranks.contains('"recent_times":{'))
+        found = self._rows(query.order_by(ATTEMPTS.c.number.desc()).limit(1))
+        return next(iter(readable(Attempt, ATTEMPTS, found)), None)
+
+    def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident | None:
+        query = select(INCIDENTS).filter_by(job_id=clean(job_id), attempt=attempt, generation=generation, number=number)
+        return self._one(Incident, INCIDENTS, query)
+
+    def brief_incidents(self, job_id: str) -> list[Incident]:
+        """Return all incidents, oldest first, without excerpts and stacks."""
+        query = _BRIEF_INCIDENTS.where(INCIDENTS.c.job_id == clean(job_id)).order_by(INCIDENTS.c.id)
+        return readable(Incident, INCIDENTS, self._rows(query))
+
+    def incidents(self, job_id: str, limit: int, after: str | None) -> tuple[list[Incident], str | None]:
+        """Return a page of incidents, oldest first, and the next cursor. Raises BadCursor."""
+        return self._history("incidents", Incident, INCIDENTS, job_id, limit, after)
+
+    def events(self, job_id: str, limit: int, after: str | None, *, newest_first: bool = False) -> tuple[list[Event], str | None]:
+        """Return a page of events and the next cursor. Raises BadCursor."""
+        return self._history("events", Event, EVENTS, job_id, limit, after, newest_first=newest_first)
+
+    def events_after(self, job_id: str, event_id: int, limit: int) -> list[Event]:
+        """Return up to ``limit`` events with an id above ``event_id``, oldest first."""
+        newer = select(EVENTS).where(EVENTS.c.job_id == clean(job_id), EVENTS.c.id > event_id)
+        return readable(Event, EVENTS, self._rows(newer.order_by(EVENTS.c.id).limit(limit)))
+
+    def warnings(self, job_ids: Collection[str]) -> dict[str, list[Event]]:
+        """Return by job id the events that say that a resume is or will be wrong, oldest first."""
+        by_job: dict[str, list[Event]] = {job_id: [] for job_id in job_ids}
+        found = self._rows(_WARNINGS, ids=[*by_job])
+        # With ORDER BY, the database may prefer the index that reads all events of a job.
+        for event in sorted(readable(Event, EVENTS, found), key=lambda event: event.id or 0):
+            by_job[event.job_id].append(event)
+        return by_job
+
+    def checkpoints(self, job_id: str, limit: int, after: str | None) -> tuple[list[Checkpoint], str | None]:
+        """Return a page of checkpoints, newest first, and the next cursor. Raises BadCursor."""
+        return self._history("checkpoints", Checkpoint, CHECKPOINTS, job_id, limit, after, newest_first=True)
+
+    def checkpoint(self, job_id: str, step: int) -> Checkpoint | None:
+        """Return the newest checkpoint of a step."""
+        query = select(CHECKPOINTS).where(CHECKPOINTS.c.job_id == clean(job_id), CHECKPOINTS.c.step == step)
+        query = query.order_by(CHECKPOINTS.c.attempt.desc(), CHECKPOINTS.c.generation.desc()).limit(1)
+        return self._one(Checkpoint, CHECKPOINTS, query)
+
+    def figures(self) -> JobMetrics:
+        """Return figures over all jobs for ``/metrics``."""
+        return figures(self._engine)
+
+    def _history(
+        self, kind: str, cls: type[T], table: Table, job_id: str, limit: int, after: str | None, *, newest_first: bool = False
+    ) -> tuple[list[T], str | None]:
+        query = select(table).where(table.c.job_id == clean(job_id))
+        if after is not None:
+            (last,) = cursors.decode(kind, after, (int,))
+            query = query.where(table.c.id < last if newest_first else table.c.id > last)
+        found = self._rows(query.order_by(table.c.id.desc() if newest_first else table.c.id).limit(limit + 1))
+        following = cursors.encode(kind, (found[limit - 1].id,)) if len(found) > limit else None
+        return readable(cls, table, found[:limit]), following
+
+    def _one(self, cls: type[T], table: Table, query: Executable) -> T | None:
+        found = self._rows(query)
+        return value(cls, table, named(table, found[0])) if found else None
+
+    def _rows(self, query: Executable, **parameters: Any) -> Sequence[Any]:
+        with reading(self._engine) as connection:
+            return connection.execute(query, parameters).all()

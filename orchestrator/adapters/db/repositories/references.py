@@ -1,0 +1,212 @@
+"""The table of references. Whatever removes or damages data asks it first.
+
+- A row stays as long as its job. Whether it still holds follows from the job's state, so nothing has to release it.
+- A submit and a removal lock the same source before they look. So one of them sees the other, also with several servers.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from pydantic import TypeAdapter
+from sqlalchemy import ColumnElement, Connection, Engine, and_, delete, func, or_, select, update
+
+from keepstep.client.transfer.upload_manifest import SCHEME
+from keepstep.snapshot.formats.checkpoint_format import parse_name
+from orchestrator.adapters.db.engine import reading, writing
+from orchestrator.adapters.db.repositories.queries import FINAL_STATES
+from orchestrator.adapters.db.rows import clean, fields
+from orchestrator.adapters.db.statements import insert_new, insert_references
+from orchestrator.adapters.db.tables import CHECKPOINTS, DELETED_UPLOADS, JOBS, MEMBERS, REFERENCES
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.experiment_state import SetState
+from orchestrator.core.spec.errors import FieldError, InvalidSpec
+from orchestrator.core.spec.job_spec import JOB_ID, JobSpec
+from orchestrator.core.submission.references import (
+    ALL_CHECKPOINTS,
+    DataReference,
+    DependentJob,
+    ReferenceKind,
+    explain_missing_pin,
+    explain_pruned_folder,
+)
+from orchestrator.errors import Gone
+from workers.contract.messages import Origin
+
+_ACTIVE = JOBS.c.state.not_in(FINAL_STATES)
+_HOLDS = or_(
+    and_(REFERENCES.c.kind == ReferenceKind.START_FROM.value, _ACTIVE, JOBS.c.checkpoint_step.is_(None)),
+    and_(REFERENCES.c.kind == ReferenceKind.INPUT.value, _ACTIVE),
+    REFERENCES.c.kind.in_([ReferenceKind.STORAGE.value, ReferenceKind.BUNDLE.value]),
+)
+_SETS_FIRST = (JOBS.c.member_of, JOBS.c.id)  # the order in which a set's decision locks rows
+
+
+@dataclass(frozen=True)
+class JobDefinition:
+    """The columns of a job that its reports cannot make unreadable."""
+
+    id: str
+    project: str
+    spec: JobSpec
+    origin: Origin | None
+    ended_at: float | None
+
+
+_DEFINITION = TypeAdapter(JobDefinition)
+_SET_STATE = TypeAdapter(SetState)
+
+
+class SqlReferences:
+    """Every method is one transaction. Thread-safe. Raises Unavailable."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def list_unrecorded(self) -> list[str]:
+        """Return the ids of jobs that an older version has stored without their references."""
+        with reading(self._engine) as connection:
+            return list(connection.scalars(select(JOBS.c.id).filter_by(references_recorded=False)))
+
+    def read_definitions(self, job_ids: Collection[str]) -> list[JobDefinition]:
+        """Return those of the jobs that exist and have a readable spec."""
+        if not job_ids:
+            return []
+        query = select(*JOBS.c["id", "project", "spec", "origin", "ended_at"]).where(JOBS.c.id.in_(job_ids))
+        with reading(self._engine) as connection:
+            rows = connection.execute(query).mappings().all()
+        return [job for columns in rows if (job := _parse_definition(dict(columns)))]
+
+    def record(self, references: Mapping[str, Collection[DataReference]]) -> None:
+        """Save the references of unrecorded jobs, by job id. Skips jobs that another server has recorded or deleted meanwhile."""
+        unrecorded = select(JOBS.c.id).filter_by(references_recorded=False).where(JOBS.c.id.in_(references))
+        with writing(self._engine) as connection:
+            job_ids = connection.scalars(unrecorded.order_by(*_SETS_FIRST).with_for_update()).all()
+            for job_id in job_ids:
+                insert_references(connection, job_id, references[job_id])
+            connection.execute(update(JOBS).where(JOBS.c.id.in_(job_ids)).values(references_recorded=True))
+
+    def list_needed_sources(self) -> set[str]:
+        with reading(self._engine) as connection:
+            return set(connection.scalars(select(REFERENCES.c.source).join(JOBS).where(_HOLDS).distinct()))
+
+    def find_checkpoint_dependents(self, job_id: str, url: str) -> list[DependentJob]:
+        with reading(self._engine) as connection:
+            return _find_dependents(connection, _names_checkpoint(job_id, url))
+
+    def begin_unpin(self, job_id: str, url: str) -> list[DependentJob]:
+        """Mark a checkpoint as unpinned, so that no new job relies on its pin. If jobs need it, return them and change nothing."""
+        with writing(self._engine) as connection:
+            lock_jobs(connection, [job_id])
+            dependents = _find_dependents(connection, _names_checkpoint(job_id, url))
+            if not dependents:
+                connection.execute(update(CHECKPOINTS).filter_by(job_id=job_id, url=clean(url)).values(pinned_at=None))
+        return dependents
+
+    def begin_upload_deletion(self, upload_id: str) -> list[DependentJob]:
+        """Close an upload to new jobs. If jobs need it, return them and change nothing."""
+        with writing(self._engine) as connection:
+            _lock_upload(connection, upload_id)
+            dependents = _find_dependents(connection, REFERENCES.c.source == SCHEME + upload_id)
+            if not dependents:
+                insert_new(connection, DELETED_UPLOADS, [{"id": upload_id}], ("id",))
+        return dependents
+
+    def reopen_upload(self, upload_id: str) -> None:
+        with writing(self._engine) as connection:
+            connection.execute(delete(DELETED_UPLOADS).filter_by(id=upload_id))
+
+
+def _parse_definition(columns: Mapping[str, Any]) -> JobDefinition | None:
+    try:
+        return _DEFINITION.validate_python(fields(JOBS, columns))
+    except ValueError:
+        return None
+
+
+def lock_jobs(connection: Connection, job_ids: Collection[str]) -> set[str]:
+    """Lock jobs and their sets until the transaction ends. Return those that are neither deleted nor being deleted."""
+    if not job_ids:
+        return set()
+    set_ids = connection.scalars(select(JOBS.c.member_of).where(JOBS.c.id.in_(job_ids))).all()
+    query = select(JOBS.c.id, JOBS.c.member_of, JOBS.c.deleting_at).where(JOBS.c.id.in_([*job_ids, *set_ids]))
+    jobs = connection.execute(query.order_by(*_SETS_FIRST).with_for_update()).all()
+    deleting = {job.id for job in jobs if job.deleting_at is not None}
+    return {job.id for job in jobs if deleting.isdisjoint((job.id, job.member_of))}
+
+
+def lock_sources(connection: Connection, references: Collection[DataReference], job: Job) -> None:
+    """Keep what a new job needs, and the job that it retries, until the transaction ends.
+
+    Raises Gone if a job is deleted. Raises InvalidSpec if an upload is deleted, or if a checkpoint may be pruned."""
+    sources = sorted({reference.source for reference in references})
+    job_ids = {source for source in sources if JOB_ID.fullmatch(source)}
+    if job.parent is not None:
+        job_ids.add(job.parent)
+    if missing := job_ids - lock_jobs(connection, job_ids):
+        raise Gone(f"job {min(missing)} was deleted, with its checkpoints and outputs")
+    for source in sources:
+        if source.startswith(SCHEME):
+            _require_upload(connection, source.removeprefix(SCHEME))
+    awaited = {after.job for after in job.spec.after}
+    for reference in references:
+        _require_pin(connection, reference)
+        if reference.checkpoint == ALL_CHECKPOINTS and reference.source not in awaited:
+            _require_ended(connection, reference)
+
+
+def _lock_upload(connection: Connection, upload_id: str) -> None:
+    """An upload has no row to lock. SQLite needs no lock, because it has one writer at a time."""
+    if connection.dialect.name == "postgresql":
+        connection.execute(select(func.pg_advisory_xact_lock(func.hashtext(upload_id))))
+
+
+def _require_upload(connection: Connection, upload_id: str) -> None:
+    _lock_upload(connection, upload_id)
+    if connection.scalar(select(DELETED_UPLOADS).filter_by(id=upload_id)):
+        raise InvalidSpec(FieldError("inputs", f"upload {upload_id} was deleted; send it again with `keepstep upload`"))
+
+
+def _require_ended(connection: Connection, reference: DataReference) -> None:
+    state = connection.scalar(select(JOBS.c.state).filter_by(id=reference.source))
+    if state not in FINAL_STATES:
+        raise InvalidSpec(FieldError(reference.kind.value, explain_pruned_folder(reference.source, str(state))))
+
+
+def _require_pin(connection: Connection, reference: DataReference) -> None:
+    """A coordinator prunes without the database. So a reference to an active job's checkpoint needs a pin, which it then holds."""
+    parsed = parse_name(reference.checkpoint)
+    if parsed is None:
+        return
+    job_id, step = reference.source, parsed[0]
+    state = connection.scalar(select(JOBS.c.state).filter_by(id=job_id))
+    pinned = connection.scalars(select(CHECKPOINTS.c.url).filter_by(job_id=job_id).where(CHECKPOINTS.c.pinned_at.is_not(None))).all()
+    if state not in FINAL_STATES and reference.checkpoint not in map(posixpath.basename, pinned):
+        raise InvalidSpec(FieldError(reference.kind.value, explain_missing_pin(job_id, str(state), step)))
+
+
+def find_job_dependents(connection: Connection, job_id: str) -> list[DependentJob]:
+    """Return the jobs that need data of a job or of its members. A reference to a sweep also means its best member."""
+    members = select(JOBS.c.id).filter_by(member_of=job_id).correlate(None)
+    sources = [job_id, *_list_sweeps_won(connection, job_id)]
+    of_job = _find_dependents(connection, REFERENCES.c.source.in_(sources))
+    return of_job or _find_dependents(connection, REFERENCES.c.source.in_(members))
+
+
+def _list_sweeps_won(connection: Connection, job_id: str) -> list[str]:
+    query = select(JOBS.c.id, JOBS.c.set_state).join(MEMBERS).where(MEMBERS.c.job_id == job_id)
+    winners = {set_id: _SET_STATE.validate_json(state).best for set_id, state in connection.execute(query)}
+    return [set_id for set_id, best in winners.items() if best is not None and best.job_id == job_id]
+
+
+def _names_checkpoint(job_id: str, url: str) -> ColumnElement[bool]:
+    return and_(REFERENCES.c.source == job_id, REFERENCES.c.checkpoint == clean(posixpath.basename(url)))
+
+
+def _find_dependents(connection: Connection, condition: ColumnElement[bool]) -> list[DependentJob]:
+    query = select(JOBS.c.id, JOBS.c.project, REFERENCES.c.kind).join(REFERENCES).where(condition, _HOLDS)
+    rows = connection.execute(query.order_by(*_SETS_FIRST, REFERENCES.c.kind))
+    return [DependentJob(job_id, project, ReferenceKind(kind)) for job_id, project, kind in rows]

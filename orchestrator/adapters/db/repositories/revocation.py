@@ -1,0 +1,73 @@
+"""Ends tokens and targets together with the token that created them. All functions run in the caller's transaction.
+
+Creating locks the creator's token and user. Ending changes these rows before it looks for what they created, so it misses nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from sqlalchemy import BindParameter, ColumnElement, Connection, bindparam, delete, select, update
+
+from orchestrator.adapters.db.tables import TARGETS, TOKENS, USERS
+from orchestrator.core.access.permissions import TABLE, Permission, User, UserRole
+from orchestrator.errors import Forbidden
+
+
+def lock_creator(connection: Connection, token_id: str | None, permission: Permission) -> None:
+    """Raises Forbidden if the token has lost ``permission`` since its request began. None: the server's own token."""
+    if token_id is None:
+        return
+    role = connection.scalar(select(USERS.c.role).join(TOKENS).where(TOKENS.c.id == token_id).with_for_update())
+    if role is None or permission not in TABLE[UserRole(role)]:
+        raise Forbidden("your token was revoked or your role changed during this request; ask an admin")
+
+
+def revoke_tokens(connection: Connection, chosen: ColumnElement[bool]) -> list[str]:
+    """Delete the ``chosen`` tokens, and all that came from them. Return a description of each token and target that ended."""
+    ended = []
+    while tokens := connection.execute(select(TOKENS).where(chosen)).all():
+        ids = [token.id for token in tokens]
+        connection.execute(delete(TOKENS).where(TOKENS.c.id.in_(_inline(ids))))
+        ended += [f"token {token.name!r} of user {token.user}" for token in tokens]
+        ended += _remove_targets(connection, ids)
+        chosen = TOKENS.c.created_with.in_(_inline(ids))
+    return ended
+
+
+def revoke_beyond_role(connection: Connection, user: User) -> list[str]:
+    """End what the user has created, but could not create with their present role. Returns like ``revoke_tokens``."""
+    own = connection.scalars(select(TOKENS.c.id).where(TOKENS.c.user == user.name)).all()
+    ended = []
+    if Permission.ADMINISTER not in TABLE[user.role]:
+        ended += revoke_tokens(connection, TOKENS.c.created_with.in_(_inline(own)) & (TOKENS.c.user != user.name))
+        _expire_with_creators(connection, own)
+    if Permission.OPERATE not in TABLE[user.role]:
+        ended += _remove_targets(connection, own)
+    return ended
+
+
+def forget_expired(connection: Connection, before: float) -> None:
+    """Delete tokens that expired ``before`` (Unix seconds), unless they link their user to a token or a target."""
+    creators = [select(table.c.created_with).where(table.c.created_with.is_not(None)) for table in (TOKENS.alias(), TARGETS)]
+    connection.execute(delete(TOKENS).where(TOKENS.c.expires_at < before, *map(TOKENS.c.id.not_in, creators)))
+
+
+def _expire_with_creators(connection: Connection, creator_ids: Sequence[str]) -> None:
+    creator = TOKENS.alias()
+    limit = select(creator.c.expires_at).where(creator.c.id == TOKENS.c.created_with).scalar_subquery()
+    shorten = update(TOKENS).where(TOKENS.c.created_with.in_(_inline(creator_ids)), TOKENS.c.expires_at > limit).values(expires_at=limit)
+    while connection.execute(shorten).rowcount:  # each round reaches one more generation
+        pass
+
+
+def _remove_targets(connection: Connection, token_ids: Sequence[str]) -> list[str]:
+    chosen = TARGETS.c.created_with.in_(_inline(token_ids))
+    names = connection.scalars(select(TARGETS.c.name).where(chosen)).all()
+    connection.execute(delete(TARGETS).where(chosen))
+    return [f"target {name}" for name in names]
+
+
+def _inline(token_ids: Sequence[str]) -> BindParameter[Sequence[str]]:
+    """Put the ids into the statement's text. A user can collect more expired tokens than a statement may have parameters."""
+    return bindparam(None, token_ids, expanding=True, literal_execute=True)

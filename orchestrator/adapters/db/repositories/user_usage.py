@@ -1,0 +1,69 @@
+"""Counts a user's waiting jobs and stored bytes, for ``UserLimits``."""
+
+from __future__ import annotations
+
+from pydantic import TypeAdapter
+from sqlalchemy import Connection, Double, Engine, cast, func, select, update
+
+from orchestrator.adapters.db.engine import reading, writing
+from orchestrator.adapters.db.repositories.queries import OPEN_STATES
+from orchestrator.adapters.db.statements import insert_new, upsert
+from orchestrator.adapters.db.tables import CHECKPOINTS, JOBS, STORED_ITEMS, USERS
+from orchestrator.core.access.user_limits import UserLimits
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.experiment_state import SetState
+from orchestrator.core.model.states import JobState
+from orchestrator.errors import Refused
+
+_SET_STATE = TypeAdapter(SetState)
+_WAITING = (JobState.PENDING.value, JobState.SUSPENDED.value)
+_KEY = ("user", "item")
+
+
+class SqlStoredBytes:
+    """An item is the sha256 of a bundle or the id of an upload. Thread-safe. Raises Unavailable."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+
+    def total(self, user: str) -> float:
+        with reading(self._engine) as connection:
+            return _sum_stored_bytes(connection, user)
+
+    def of_item(self, user: str, item: str) -> int:
+        with reading(self._engine) as connection:
+            return connection.scalar(select(STORED_ITEMS.c.bytes).filter_by(user=user, item=item)) or 0
+
+    def set(self, user: str, item: str, size: int) -> None:
+        with writing(self._engine) as connection:
+            upsert(connection, STORED_ITEMS, [{"user": user, "item": item, "bytes": size}], _KEY)
+
+    def add(self, user: str, item: str, size: int) -> None:
+        with writing(self._engine) as connection:
+            insert_new(connection, STORED_ITEMS, [{"user": user, "item": item, "bytes": 0}], _KEY)
+            connection.execute(update(STORED_ITEMS).filter_by(user=user, item=item).values(bytes=STORED_ITEMS.c.bytes + size))
+
+
+def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) -> None:
+    """Raise Refused ``too_many_jobs`` or ``storage_limit`` unless the user of a new job may add it."""
+    connection.execute(select(USERS.c.name).filter_by(name=job.user).with_for_update())  # so that concurrent submits see each other
+    added = job.set_state.parallel if job.set_state else 1
+    if problem := limits.explain_full_queue(job.user, _count_waiting_jobs(connection, job.user), added):
+        raise Refused("too_many_jobs", problem)
+    if problem := limits.explain_full_storage(job.user, _sum_stored_bytes(connection, job.user)):
+        raise Refused("storage_limit", problem)
+
+
+def _count_waiting_jobs(connection: Connection, user: str) -> int:
+    """An active set counts with all members that it may queue at a time, so starting one needs no check."""
+    single = select(func.count()).where(JOBS.c.user == user, JOBS.c.state.in_(_WAITING), JOBS.c.kind == "job", JOBS.c.member_of == "")
+    sets = select(JOBS.c.set_state).where(JOBS.c.user == user, JOBS.c.state.in_(OPEN_STATES), JOBS.c.kind != "job")
+    members = sum(_SET_STATE.validate_json(state).parallel for state in connection.scalars(sets))
+    return connection.execute(single).scalar_one() + members
+
+
+def _sum_stored_bytes(connection: Connection, user: str) -> float:
+    sent = select(func.sum(STORED_ITEMS.c.bytes)).where(STORED_ITEMS.c.user == user)
+    reported = cast(CHECKPOINTS.c.bytes, Double)  # jobs report these sizes, so a sum of integers could overflow
+    saved = select(func.sum(reported)).join_from(JOBS, CHECKPOINTS).where(JOBS.c.user == user, reported > 0)
+    return sum(float(connection.scalar(query) or 0) for query in (sent, saved))

@@ -1,0 +1,95 @@
+"""Runs the program ``local_nodes`` for an embedded cluster, in the environment that all its processes inherit."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+from keepstep.client.errors import SettingsError
+from keepstep.common.network.untrusted_peers import TRUSTED_NETWORKS
+from orchestrator.adapters.ray.cluster.capacity import usable_cpus, usable_memory
+from orchestrator.adapters.ray.cluster.cluster_record import Cluster, folder_variables
+from workers.preparation import cache, container_engines
+from workers.system.private_files import private_file
+from workers.system.processes import CLUSTER_MARK, JOINABLE_MARK, SEPARATE_MARK
+
+HEALTH_TIMEOUT = "RAY_health_check_timeout_ms"  # how soon a silent machine counts as lost
+STARTER = "orchestrator.adapters.ray.cluster.local_nodes"
+_OBJECT_STORE_BYTES = 200 * 1024**2  # shared by all nodes
+_OBJECT_STORE_MIN_BYTES = 80 * 1024**2  # per node; Ray requires 75 MiB
+
+
+class StartFailed(Exception):
+    """Ray did not start. None of its processes are left."""
+
+
+def launch(state_dir: Path, cluster: Cluster, numbers: Iterable[int], limit_s: float) -> str:
+    """Start the head and the nodes ``numbers``, which count from 1. Return the head's address. Raises StartFailed, SettingsError."""
+    log_path = state_dir / "cluster.log"
+    log_path.unlink(missing_ok=True)
+    with begin_nodes(state_dir, cluster, numbers) as starter:
+        try:
+            output, _ = starter.communicate(timeout=limit_s)
+        except subprocess.TimeoutExpired as error:
+            starter.kill()
+            raise StartFailed(f"Ray did not start within {limit_s:.0f} s (see {log_path})") from error
+        except BaseException:  # a signal
+            starter.kill()
+            raise
+    if starter.returncode != 0:
+        lines = log_path.read_text().strip().splitlines() or [f"exit code {starter.returncode}"]
+        raise StartFailed(f"Ray did not start: {lines[-1]} (see {log_path})")
+    answer = json.loads(output)
+    if "refusal" in answer:
+        raise SettingsError(answer["refusal"])
+    return str(answer["address"])
+
+
+def begin_nodes(state_dir: Path, cluster: Cluster, numbers: Iterable[int]) -> subprocess.Popen[str]:
+    wanted = {
+        "temp_dir": f"{cluster.temp_dir}/ray",  # Ray makes this folder writable for all users, but they cannot enter its parent
+        "address": cluster.address,
+        "host": cluster.host,
+        "port": cluster.port,
+        "nodes": list(numbers),
+        "node_count": cluster.nodes,
+        "cpus": cluster.cpus_per_node or max(2, usable_cpus()),
+        "gpus": cluster.gpus_per_node,
+        "labels": cluster.labels,
+        "memory": int(usable_memory() * 0.8 / max(1, cluster.nodes)),
+        "object_store": max(_OBJECT_STORE_MIN_BYTES, _OBJECT_STORE_BYTES // (cluster.nodes + 1)),
+    }
+    with open(state_dir / "cluster.log", "a", opener=private_file) as log:
+        return subprocess.Popen(
+            [sys.executable, "-P", "-m", STARTER, json.dumps(wanted)],
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=log,
+            text=True,
+            cwd="/",  # no worker could start in a folder that a cleaner has removed
+            env=_environment(state_dir, cluster),
+            start_new_session=True,  # so that Ctrl-C in the server's terminal does not reach it
+        )
+
+
+def _environment(state_dir: Path, cluster: Cluster) -> dict[str, str]:
+    """Return this process's environment without the server's secrets and settings for other clusters."""
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "KEEPSTEP_"))}
+    own = {
+        CLUSTER_MARK: cluster.id,
+        cache.ROOT: os.environ.get(cache.ROOT) or str(state_dir.absolute() / "cache"),
+        **{name: os.environ.get(name, "") for name in (cache.LIMIT, container_engines.ENGINE, container_engines.OPTIONS, TRUSTED_NETWORKS)},
+        **({JOINABLE_MARK: "1"} if cluster.host else {}),
+        "SPT_NOENV": "1",  # else Ray overwrites the environment, and CLUSTER_MARK in it, with process titles
+        "RAY_USAGE_STATS_ENABLED": "0",
+        "RAY_raylet_start_wait_time_s": "5",  # limit of one check for a registered raylet; the starter repeats it
+    }
+    if timeout := os.environ.get(HEALTH_TIMEOUT):
+        own[HEALTH_TIMEOUT] = timeout
+    if os.environ.get(SEPARATE_MARK) == "1":
+        own[SEPARATE_MARK] = "1"
+    return inherited | cluster.ray_variables | folder_variables(cluster) | own

@@ -1,0 +1,272 @@
+"""The embedded Ray cluster of ``keepstep up``. It outlives the server, which finds it again through the state folder.
+
+- All its processes have KEEPSTEP_CLUSTER=<cluster id> in their environment. KeepStep signals no others.
+- The id is on disk before the first process starts, so the remains of a crash can be found.
+- Each state folder has its own cluster, with separate ports, token, temporary folder and shared memory.
+- A new cluster starts only after all processes of the previous one have ended on this machine.
+- If a lost cluster leaves snapshots, the next one takes over its id, and with it its folders.
+- It listens on loopback, unless it has a ``host``. Other machines then join it, and their ranks can outlive it.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from keepstep.client.errors import SettingsError
+from orchestrator.adapters.ray.cluster.cluster_network import choose_network, resolve_host
+from orchestrator.adapters.ray.cluster.cluster_processes import (
+    HEAD,
+    all_processes,
+    command_of,
+    find_head,
+    find_raylets,
+    guard_holders,
+    hold_guards,
+    is_running,
+    kill_all,
+    own_processes,
+)
+from orchestrator.adapters.ray.cluster.cluster_record import (
+    LAST_CLUSTER,
+    RECORD,
+    Cluster,
+    Labels,
+    default_size,
+    folder_variables,
+    folders,
+    load_cluster,
+    load_last_cluster,
+    own_version,
+    save_cluster,
+    shared_memory,
+    temporary_files,
+)
+from orchestrator.adapters.ray.cluster.cluster_starter import STARTER, StartFailed, begin_nodes, launch
+from orchestrator.adapters.ray.cluster.node_drain import name_jobs, putting_back
+from orchestrator.adapters.ray.session import START_S
+from orchestrator.errors import Unavailable
+from orchestrator.machine_load import busy
+from orchestrator.saved_options import save_network
+from workers.agent.state.parking import SnapshotParking
+from workers.system import memory_limits, ray_tls
+from workers.system.private_files import is_own_folder, make_private, remove_own
+from workers.system.processes import remove_home, sweep
+from workers.system.unix_users import of_other_users, remove_as
+
+_log = logging.getLogger(__name__)
+TRIES = 3  # on a busy machine; within START_S seconds
+CERTIFICATE = "cluster.pem"  # not in /tmp, which gets cleaned: Ray reads it for each new connection
+PARKED = "unsaved"  # in the state folder
+RESTART_INTERVAL_S = 10.0  # at least, between restarts of lost nodes
+
+
+def start(
+    state_dir: Path, nodes: int | None = None, gpus_per_node: int | None = None, cpus_per_node: int | None = None,
+    labels: Labels | None = None, host: str | None = None,
+) -> Cluster:  # fmt: skip
+    """Return the cluster of this state folder, and start it if it does not run. Raises StartFailed, SettingsError.
+
+    For sizes that are None, see ``default_size``. Each node can offer all cores of the machine, but gets GPUs of its own. ``host``: the
+    address or name at which other machines join.
+    """
+    running = find(state_dir)
+    if running is not None:
+        return running
+    given: dict[str, Any] = {"nodes": nodes, "gpus_per_node": gpus_per_node, "cpus_per_node": cpus_per_node, "labels": labels}
+    wanted = default_size(load_last_cluster(state_dir), is_joinable=host is not None)
+    wanted = replace(wanted, **{name: value for name, value in given.items() if value is not None})
+    stop(state_dir, keep_snapshots=True)
+    state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
+    if host is not None:
+        network = choose_network(state_dir, host)
+        save_network(state_dir, network)
+        wanted = replace(wanted, token=network.token, host=resolve_host(host), port=network.port)
+    deadline = time.monotonic() + START_S
+    for number in range(1, TRIES + 1):
+        try:
+            return _start(state_dir, wanted, deadline)
+        except StartFailed as error:
+            why = busy()
+            if why is None:
+                raise
+            if number == TRIES or time.monotonic() > deadline:
+                raise StartFailed(f"{error}; {why}: close other programs, then try again") from error
+            _log.warning("%s; %s, so KeepStep tries again", error, why)
+    raise AssertionError("the last try returns or raises")
+
+
+def _start(state_dir: Path, wanted: Cluster, deadline: float) -> Cluster:
+    """Try once to start a cluster, until ``deadline`` (monotonic). Cleans up on failure. Raises StartFailed."""
+    # Not in the state folder: the paths of Ray's Unix sockets are limited to 107 bytes.
+    temp_dir = tempfile.mkdtemp(prefix="keepstep-", dir="/tmp")
+    cluster_id = lost.id if (lost := load_cluster(state_dir)) else secrets.token_hex(8)
+    cluster = replace(wanted, id=cluster_id, token=wanted.token or secrets.token_hex(32), temp_dir=temp_dir, version=own_version())
+    save_cluster(state_dir, cluster)
+    try:
+        for folder in (shared_memory(cluster.id), temporary_files(cluster.id)):  # now, before other users can learn the name
+            make_private(folder)
+        pem = ray_tls.issue_pem(cluster.token, {*ray_tls.own_hosts(), cluster.host} if cluster.host else ray_tls.LOOPBACK_HOSTS)
+        cluster = replace(cluster, certificate=str(ray_tls.write_pem(state_dir / CERTIFICATE, pem)))
+        with putting_back(open_parking(state_dir, cluster.id), _log.warning):
+            cluster = replace(cluster, address=launch(state_dir, cluster, range(1, cluster.nodes + 1), deadline - time.monotonic()))
+    except BaseException:
+        stop(state_dir, keep_snapshots=True)
+        raise
+    save_cluster(state_dir, cluster)
+    return cluster
+
+
+def find(state_dir: Path) -> Cluster | None:
+    """Return the cluster of this state folder if its head's processes run, else None.
+
+    This does not connect to it. A connection may fail because of the caller, and ``start`` kills a cluster that is not found here."""
+    cluster = load_cluster(state_dir)
+    return cluster if cluster is not None and cluster.address and len(find_head(cluster)) == len(HEAD) else None
+
+
+class EmbeddedCluster:
+    """Implements connection.ClusterProvider with the cluster of a state folder.
+
+    ``port_guards``: descriptors of sockets that stay open as long as the cluster's jobs may run. For the other arguments, see ``start``."""
+
+    def __init__(
+        self,
+        state_dir: Path,
+        nodes: int | None = None,
+        gpus_per_node: int | None = None,
+        labels: Labels | None = None,
+        port_guards: Sequence[int] = (),
+        host: str | None = None,
+    ) -> None:
+        self._state_dir, self._nodes, self._gpus, self._labels = state_dir, nodes, gpus_per_node, labels
+        self._port_guards, self._host = port_guards, host
+        self.here: Mapping[str, str] = {}
+        self._head: dict[str, psutil.Process] = {}
+        self._raylets: dict[int, psutil.Process] = {}
+        self._restart: subprocess.Popen[str] | None = None
+        self._restarted_at = -RESTART_INTERVAL_S
+
+    def open(self) -> tuple[str, dict[str, str]]:
+        try:
+            cluster = start(self._state_dir, self._nodes, self._gpus, labels=self._labels, host=self._host)
+        except (StartFailed, OSError) as error:
+            raise Unavailable(f"ray: {error}") from error
+        for name, wanted, has in (("nodes", self._nodes, cluster.nodes), ("gpus-per-node", self._gpus, cluster.gpus_per_node)):
+            if wanted not in (None, has):
+                shown = "all" if has is None else has
+                raise SettingsError(
+                    f"{name}: the running cluster has {shown}, not {wanted}; leave out `--{name}`, or first run `keepstep down`"
+                )
+        if self._labels not in (None, cluster.labels):
+            raise SettingsError("local_labels: the running cluster has other labels; leave the setting out, or first run `keepstep down`")
+        self._nodes, self._gpus, self._head, self._raylets = cluster.nodes, cluster.gpus_per_node, find_head(cluster), find_raylets(cluster)
+        self.here = {} if cluster.host else folder_variables(cluster)
+        if self._port_guards:
+            hold_guards(cluster, self._port_guards)
+        return cluster.address, cluster.ray_variables
+
+    def restart_lost_nodes(self) -> None:
+        """Restart nodes whose raylet has ended. Raylets also exit after Ray has not heard from them for some seconds."""
+        if self._restart is not None and self._restart.poll() is None:
+            return
+        if not self._lost() or time.monotonic() - self._restarted_at < RESTART_INTERVAL_S:
+            return
+        self._restarted_at, cluster = time.monotonic(), load_cluster(self._state_dir)
+        if cluster is None or any(STARTER in command_of(process) for process in own_processes(cluster)):
+            return  # a previous server already restarts them
+        self._raylets = find_raylets(cluster)
+        if lost := self._lost():
+            _log.warning("restarting local nodes that ended: %s", lost)
+            self._restart = begin_nodes(self._state_dir, cluster, lost)
+
+    def _lost(self) -> list[int]:
+        return [
+            number for number in range(1, (self._nodes or 0) + 1) if not (number in self._raylets and is_running(self._raylets[number]))
+        ]
+
+    def gone(self) -> str | None:
+        missing = sorted(HEAD.keys() - {name for name, process in self._head.items() if is_running(process)})
+        return f"the processes of its head have ended ({', '.join(missing)})" if missing else None
+
+
+def stop(state_dir: Path, keep_snapshots: bool = False) -> bool:
+    """End all processes of the cluster and remove its files, except for the record of its size. Returns False if there was no cluster.
+
+    ``keep_snapshots``: if it had jobs, their files and the cluster's record stay for the next cluster."""
+    cluster = load_cluster(state_dir)
+    if cluster is None:
+        return False
+    keeps = keep_snapshots and _can_pass_on(cluster)
+    holders = guard_holders(cluster)
+    # On SIGTERM, Ray's processes wait for each other. We need nothing from their shutdown, so we send SIGKILL.
+    while living := all_processes(cluster.id) - holders:  # repeat: processes may have forked meanwhile
+        kill_all(living)
+    for record in temporary_files(cluster.id).glob("job-*"):
+        if is_own_folder(temporary_files(cluster.id)) and is_own_folder(record):  # see ``record_group``
+            sweep(record.name, keeps)  # its cgroup
+    uids = of_other_users(temporary_files(cluster.id)).values()
+    for uid, cgroup in memory_limits.warm_cgroups().items():
+        if uid in uids:
+            memory_limits.remove(cgroup)
+    while living := all_processes(cluster.id):  # the holders end last, when no job can take the port
+        kill_all(living)
+    if keeps:
+        remove_own(Path(cluster.temp_dir))
+        if cluster.address:
+            save_cluster(state_dir, cluster, LAST_CLUSTER)
+        return True
+    for mark in (*temporary_files(cluster.id).glob("job-*"), *shared_memory(cluster.id).glob("job-*")):
+        remove_home(mark.name)
+    for folder in folders(cluster):
+        remove_own(folder)
+        for users_folder, uid in of_other_users(folder).items():
+            remove_as(uid, [users_folder])
+    (state_dir / CERTIFICATE).unlink(missing_ok=True)
+    if cluster.address:  # it did start, so its size is worth remembering
+        with suppress(FileNotFoundError):  # a server that lost the cluster may stop it too
+            (state_dir / RECORD).replace(state_dir / LAST_CLUSTER)
+    (state_dir / RECORD).unlink(missing_ok=True)
+    return True
+
+
+def stop_and_park(state_dir: Path, job_ids: Collection[str] | None, say: Callable[[str], None]) -> None:
+    """Like ``stop``, but the snapshots of these jobs wait in the state folder for the next cluster. None: those of all jobs."""
+    stop(state_dir, keep_snapshots=True)
+    if (cluster := load_cluster(state_dir)) is None:
+        return
+    parking, is_complete = open_parking(state_dir, cluster.id), True
+    for folder in parking.list_in_memory():
+        job = name_jobs([folder.key])
+        if job_ids is not None and job not in job_ids:
+            continue
+        say(f"copying snapshots of {job} to the state folder, because storage may lack them")
+        try:
+            parking.park(folder, lambda: None)
+        except OSError as error:
+            is_complete = False
+            say(f"warning: the snapshots of {job} stay in shared memory: {error}. If this machine reboots now, the job may repeat steps")
+    if is_complete:
+        stop(state_dir)
+
+
+def open_parking(state_dir: Path, cluster_id: str) -> SnapshotParking:
+    """Return one parking for all local nodes."""
+    return SnapshotParking("local", shared_memory(cluster_id), state_dir / PARKED)
+
+
+def _can_pass_on(cluster: Cluster) -> bool:
+    """Return whether jobs have left shared memory, and no other user has taken the name of a folder that was cleaned."""
+    shm, tmp = shared_memory(cluster.id), temporary_files(cluster.id)
+    return is_own_folder(shm) and any(shm.glob("job-*")) and (is_own_folder(tmp) or not os.path.lexists(tmp))

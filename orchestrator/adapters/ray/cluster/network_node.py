@@ -1,0 +1,176 @@
+"""Runs one node of a Ray cluster of several machines, in the foreground.
+
+Its processes end with this one. So whatever supervises this process, such as systemd or Slurm, controls the whole node.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from orchestrator.adapters.ray import tls
+from orchestrator.adapters.ray.cluster import capacity, node_processes
+from orchestrator.adapters.ray.cluster.node_drain import NodeDrain, park_snapshots, putting_back, read_drain_seconds
+from orchestrator.adapters.ray.cluster.session_folder import SessionFolder
+from orchestrator.adapters.ray.existing_cluster import check_reachable
+from orchestrator.adapters.ray.session import ray_environment
+from orchestrator.errors import Unavailable
+from workers.agent.state.parking import SnapshotParking
+from workers.preparation.cache import chosen_root
+from workers.system import ray_tls
+from workers.system.private_files import make_private
+from workers.system.processes import SHM
+
+CHECK_INTERVAL_S = 0.5
+PARKING_S = 15.0  # after the deadline of a drain; supervisors wait 30 s
+OBJECT_STORE_BYTES = 200 * 1024**2  # small, because /dev/shm is for snapshots
+SESSIONS = "session_2*"  # Ray's folders, one for each start
+
+
+@dataclass(frozen=True)
+class Machine:
+    """What this machine offers, and how others reach it. None: all that this process may use, but only 80 % of that memory.
+
+    ``name``: of its node; None: the host's name. Raises SettingsError if it is invalid.
+    ``temp_dir``: folder for Ray's files; None: a new one, removed at the end."""
+
+    address: str | None = None
+    cpus: int | None = None
+    gpus: int | None = None
+    memory_gb: float | None = None
+    temp_dir: Path | None = None
+    labels: Mapping[str, str] = field(default_factory=dict)
+    name: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.name is not None:
+            capacity.check_name(self.name)
+
+
+@dataclass(frozen=True)
+class Offer:
+    """What a running node offers to jobs."""
+
+    name: str
+    cpus: int
+    gpus: int
+    memory_gb: float
+
+
+def run(
+    machine: Machine,
+    stop: threading.Event,
+    ready: Callable[[str, Offer], None],
+    say: Callable[[str], None],
+    head: str | None = None,
+    port: int = 0,
+) -> None:
+    """Run a node until ``stop`` is set, then drain it. ``say`` prints a line. Calls ``ready`` with the cluster's address when it runs.
+
+    ``head``: host:port of the cluster to join; None: this node is the head of a new one, at ``port``. Raises Unavailable if the cluster
+    cannot be reached, or if one of the node's processes ends.
+    """
+    drain_s = read_drain_seconds()
+    if head is not None:
+        check_reachable(head)
+    for name, value in (ray_environment(None) | {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "5"}).items():
+        os.environ.setdefault(name, value)  # before Ray is imported
+    parking = SnapshotParking(machine.name or capacity.machine_name(), SHM, chosen_root())
+    ended = []
+    with _folder(machine.temp_dir) as temp_dir:
+        tls.prepare_process(head, machine.address, temp_dir.with_name("worker.pem" if head else "head.pem"))
+        with nullcontext() if machine.cpus == 0 else putting_back(parking, say):
+            node = _start(machine, str(temp_dir), head, port)
+        try:
+            folder = SessionFolder(temp_dir.parent, Path(node.get_session_dir_path()))
+            ready(node.gcs_address, _read_offer(machine, node))
+            while not stop.wait(CHECK_INTERVAL_S) and not (ended := node.dead_processes()):
+                folder.tend()
+            drain = NodeDrain(node, drain_s, say)
+            if not ended:
+                # Ray's processes block SIGINT, so the first Ctrl-C has spared them.
+                signal.signal(signal.SIGINT, lambda number, _: sys.exit(128 + number))
+                drain.run()
+        finally:
+            node.kill_all_processes(check_alive=False, allow_graceful=True)
+    if not ended:
+        if machine.cpus != 0:
+            park_snapshots(parking, drain.saved, lambda: time.monotonic() < drain.deadline + PARKING_S, say)
+        return
+    if head is not None and _is_away(head):  # a reboot may come while this node waits for its head, and then no drain runs
+        park_snapshots(parking, set(), lambda: stop.is_set() or _is_away(head), say)
+    kind, process = ended[0]
+    log = f"; its log is in {node.get_logs_dir_path()}" if machine.temp_dir else ""  # a temporary folder is gone by now
+    raise Unavailable(f"ray: {kind} ended with exit code {process.returncode}{log}")
+
+
+def _is_away(head: str) -> bool:
+    try:
+        check_reachable(head)
+    except Unavailable:
+        return True
+    return False
+
+
+def _read_offer(machine: Machine, node: Any) -> Offer:
+    found = node.get_resource_and_label_spec()
+    return Offer(machine.name or capacity.machine_name(), int(found.num_cpus), int(found.num_gpus), round(found.memory / 2**30, 1))
+
+
+def _start(machine: Machine, temp_dir: str, head: str | None, port: int) -> Any:
+    from ray._private import services
+
+    node_processes.prepare_raylets()
+    address = machine.address or services.get_node_ip_address(head)
+    memory = capacity.usable_memory() * 0.8 if machine.memory_gb is None else machine.memory_gb * 2**30
+    place = {"gcs_server_port": port} if head is None else {"gcs_address": head}
+    try:
+        return node_processes.start(
+            outlives_us=False,
+            node_ip_address=address,
+            node_name=machine.name or capacity.machine_name(),
+            num_cpus=capacity.usable_cpus() if machine.cpus is None else machine.cpus,
+            num_gpus=machine.gpus,
+            memory=int(memory),
+            object_store_memory=OBJECT_STORE_BYTES,
+            temp_dir=temp_dir,
+            labels=dict(machine.labels),
+            **place,
+        )
+    except Unavailable:
+        raise
+    except Exception as error:  # Ray raises plain ones too
+        hint = "" if ray_tls.is_enabled() else ". RAY_AUTH_TOKEN must be the same as on the head"  # with TLS, we have compared it
+        raise Unavailable(f"ray: this node did not start: {error}{hint}") from error
+
+
+@contextmanager
+def _folder(chosen: Path | None) -> Iterator[Path]:
+    """Yield the folder for Ray's files. Ray makes it writable for all users, but they cannot enter its parent.
+
+    Of earlier starts in a ``chosen`` folder, only the logs of the last one stay. Raises Unavailable if the folder cannot be used."""
+    if chosen is None:
+        with tempfile.TemporaryDirectory(prefix="keepstep-", dir="/tmp", ignore_cleanup_errors=True) as parent:
+            yield Path(parent) / "ray"
+        return
+    try:
+        chosen.mkdir(parents=True, exist_ok=True)
+        make_private(chosen / "private")
+    except OSError as error:
+        raise Unavailable(f"--temp-dir: {error}") from error
+    for old in sorted((chosen / "private" / "ray").glob(SESSIONS))[:-1]:
+        shutil.rmtree(old, ignore_errors=True)
+    for socket in (chosen / "private" / "ray").glob(f"{SESSIONS}/sockets/*"):
+        if not socket.exists():  # a link of an earlier SessionFolder; Ray would choose its name, and fail to bind it
+            socket.unlink(missing_ok=True)
+    yield chosen / "private" / "ray"

@@ -1,0 +1,99 @@
+"""Starts the processes of one Ray node, without those that KeepStep doesn't need."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from orchestrator.adapters.ray.cluster import worker_template
+from orchestrator.errors import Unavailable
+from workers.health.admission import check_versions, own_versions, run_check
+
+VERSIONS_KEY, NAMESPACE = b"versions", b"keepstep"  # in the embedded cluster's head, so that a machine can rejoin without the server
+# A raylet starts two Python helpers, for metrics and runtime environments. We need neither, and the raylet exits if they take longer than
+# 15 s to start, which happens on a busy machine. So `cat` replaces them. It ends with the raylet, which holds its standard input.
+HELPERS = {
+    "--dashboard_agent_command": "sh -c 'exec cat'",  # the shell ignores the options that the raylet appends
+    "--runtime_env_agent_command": "cat",
+    "--metrics-agent-port": "-1",
+    "--metrics_export_port": "-1",
+    "--runtime_env_agent_port": "-1",
+}
+
+
+def start(outlives_us: bool, **parameters: Any) -> Any:
+    """Start a node and return it as a ``ray._private.node.Node``. Without ``gcs_address``, it is the head of a new cluster.
+
+    ``outlives_us``: whether its processes survive this one. ``parameters``: of RayParams. Raises RuntimeError if the raylet exits.
+    """
+    from ray._private.node import Node
+    from ray._private.parameter import RayParams
+
+    class Bare(Node):  # type: ignore[misc]
+        def start_api_server(self, **_: Any) -> None:
+            """Do nothing. Ray would start this unused server, and wait for it, even without the dashboard."""
+
+        def check_version_info(self) -> None:
+            if not outlives_us:
+                _compare_versions(self)
+            super().check_version_info()
+
+        def start_ray_processes(self) -> None:
+            """Start the processes and wait for the raylet. Ray itself waits 30 s, too short for a slow one and too long for a dead one."""
+            if self.head and outlives_us:
+                self.get_gcs_client().internal_kv_put(VERSIONS_KEY, json.dumps(own_versions()).encode(), True, NAMESPACE)
+            super().start_ray_processes()
+            _wait_for_raylet(self)
+
+    all_parameters = RayParams(
+        min_worker_port=0,  # any free port: in Ray's default range, several raylets would collide
+        max_worker_port=0,
+        include_dashboard=False,
+        include_log_monitor=False,  # ranks write their own logs
+        no_monitor=True,  # no autoscaler
+        worker_path=worker_template.__file__,
+        **parameters,
+    )
+    return Bare(all_parameters, head="gcs_address" not in parameters, shutdown_at_exit=False, spawn_reaper=not outlives_us)
+
+
+def _compare_versions(node: Any) -> None:
+    """Raise Unavailable if the head has published other versions than ours."""
+    if published := node.get_gcs_client().internal_kv_get(VERSIONS_KEY, NAMESPACE):
+        finding = run_check("versions", check_versions, json.loads(published))
+        if not finding.ok:
+            raise Unavailable(finding.sentence)
+
+
+def _wait_for_raylet(node: Any) -> None:
+    """Wait until the raylet of ``node`` has registered. Raises RuntimeError if it exits."""
+    from ray._private import services
+
+    (raylet,) = node.all_processes["raylet"]
+    while raylet.process.poll() is None:
+        with suppress(RuntimeError):  # not yet
+            services.get_node(node.gcs_address, node.node_id)
+            return
+    raise RuntimeError(f"the raylet of node {node.node_id} ended with exit code {raylet.process.returncode}")
+
+
+def prepare_raylets(variables: Mapping[str, Mapping[str, str]] | None = None) -> None:
+    """Make this process start raylets without the helpers that ``HELPERS`` replaces. Call this once, before ``start``.
+
+    ``variables``: by node name, additions to the environment of its raylet and workers."""
+    from ray._private import services
+
+    start_process = services.start_ray_process
+
+    def start_bare(command: list[str], process_type: str, *rest: Any, **options: Any) -> Any:
+        if process_type == "raylet":
+            names = [word.partition("=")[0] for word in command]
+            command = [f"{name}={HELPERS[name]}" if name in HELPERS else word for name, word in zip(names, command, strict=True)]
+            command.append("--dashboard_agent_listen_port=-1")
+            node = command[names.index("--node-name")].partition("=")[2] if "--node-name" in names else ""
+            options["env_updates"] = {**(options.get("env_updates") or {}), **(variables or {}).get(node, {})}
+        return start_process(command, process_type, *rest, **options)
+
+    services.start_ray_process = start_bare

@@ -1,0 +1,1 @@
+"""The driver: the process that talks to Ray for the server. Start with ``program``."""

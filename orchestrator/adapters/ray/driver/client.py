@@ -1,0 +1,169 @@
+"""The server's side of the driver process: starts it, sends calls, receives results.
+
+Every call returns, raises its own error, or raises Unavailable within its time limit, even if the driver or Ray hangs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from multiprocessing.connection import Connection
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import Any, cast
+
+import psutil
+
+from orchestrator.adapters.ray.driver.requests import DriverRequest, Response
+from orchestrator.errors import Unavailable
+from workers.contract.health import NO_WARMING, WarmPolicy
+from workers.system.private_files import private_file
+
+_EXITED = "ray: the driver process exited; KeepStep is starting a new one"
+PROGRAM = ["-P", "-m", "orchestrator.adapters.ray.driver.program"]
+START_S = 360.0  # to import Ray and connect; a driver that cannot connect reports that sooner
+SILENT_LIMIT_S = 1.0  # for frequent calls while the driver is silent
+STUCK_S = 60.0  # silence after which the driver is replaced; a slow driver at least reports that Ray does not respond
+SEND_S = 5  # a working driver accepts messages at once
+MAX_RSS_BYTES = 512 << 20  # a driver grows by about 25 KB with each job
+MIN_LIFE_S = 86_400.0  # before it is replaced for its size, which a large cluster may really need
+
+
+@dataclass(frozen=True)
+class ClusterAddress:
+    """Where a driver connects. ``namespace``: Ray's; it separates installations that share a cluster. ``variables``, ``here``: see
+    ClusterProvider. ``warm``: the frameworks that nodes keep warm."""
+
+    address: str
+    variables: dict[str, str]
+    namespace: str
+    here: dict[str, str] = field(default_factory=dict)
+    warm: WarmPolicy = NO_WARMING
+
+
+class Driver:
+    """A driver process. Calls ``wake`` when an observed group has news, and ``ended`` when the process exits on its own."""
+
+    def __init__(self, cluster: ClusterAddress, log: Path, wake: Callable[[], None], ended: Callable[[], None]) -> None:
+        """Start the process and wait until it is connected. Raises Unavailable."""
+        self._wake, self._ended = wake, ended
+        self._waiting: dict[int, SimpleQueue[tuple[bool, Any]]] = {0: SimpleQueue()}
+        self._numbers, self._send_lock = itertools.count(1), threading.Lock()
+        self._received = 0  # messages
+        self._closing = False
+        self._started_at = time.monotonic()
+        self._silence = (-1, 0.0)  # messages received before it, monotonic start time; the next message ends the silence
+        ours, theirs = socket.socketpair()
+        ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_S, 0))
+        with theirs, open(log, "ab", opener=private_file) as output:
+            output.truncate(0)
+            self._process = subprocess.Popen(
+                [sys.executable, *PROGRAM, str(theirs.fileno())],
+                pass_fds=[theirs.fileno()],
+                env=os.environ | cluster.here,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,  # so that Ctrl-C in the server's terminal does not reach it
+            )
+        self._connection = Connection(ours.detach())
+        first = self._waiting[0]
+        threading.Thread(target=self._receive, name="ray-answers", daemon=True).start()
+        try:
+            self._send(0, cluster)
+            connected, why = first.get(timeout=START_S)
+        except Empty:
+            connected, why = False, f"ray: no connection to {cluster.address} within {START_S:g} s"
+        del self._waiting[0]
+        if not connected:
+            self.end()
+            raise Unavailable(str(why))
+
+    @property
+    def alive(self) -> bool:
+        return self._process.poll() is None
+
+    @property
+    def _silent_since(self) -> float | None:
+        received, since = self._silence
+        return since if received == self._received else None
+
+    @property
+    def problem(self) -> str | None:
+        """Why the driver must be replaced; None: it works."""
+        if not self.alive:
+            return "the driver process exited"
+        if self._is_too_large() and not self._waiting:
+            return "the driver process had grown too large, so a new one replaces it"
+        since = self._silent_since
+        return "the driver process was stuck" if since is not None and time.monotonic() - since > STUCK_S else None
+
+    def _is_too_large(self) -> bool:
+        if time.monotonic() - self._started_at < MIN_LIFE_S:
+            return False
+        try:
+            return psutil.Process(self._process.pid).memory_info().rss > MAX_RSS_BYTES
+        except psutil.NoSuchProcess:
+            return False
+
+    def call(self, request: DriverRequest[Response]) -> Response:
+        number, response, received = next(self._numbers), SimpleQueue[tuple[bool, Any]](), self._received
+        is_silent = self._silent_since is not None
+        limit_s = SILENT_LIMIT_S if is_silent and request.is_frequent else request.limit_s
+        self._waiting[number] = response
+        try:
+            self._send(number, (number, request))
+            succeeded, value = response.get(timeout=limit_s)
+        except Empty:
+            if self._received != received:
+                raise Unavailable(f"ray: no response within {limit_s:g} s") from None
+            if self._silence[0] != received:
+                self._silence = received, time.monotonic()
+            raise Unavailable("ray: the driver process does not respond") from None
+        finally:
+            self._waiting.pop(number, None)
+        if not succeeded:
+            raise value
+        return cast(Response, value)
+
+    def end(self) -> None:
+        """Kill the process. Pending calls raise Unavailable."""
+        self._closing = True
+        self._process.kill()
+        self._process.wait()
+
+    def _send(self, number: int, message: Any) -> None:
+        try:
+            with self._send_lock:
+                self._connection.send(message)
+        except OSError:
+            self._process.kill()  # it may have received half a message
+        if not self.alive:  # it may have exited before this call was registered
+            self._waiting[number].put((False, Unavailable(_EXITED)))
+
+    def _receive(self) -> None:
+        with contextlib.suppress(EOFError, OSError):
+            while True:
+                number, succeeded, value = self._connection.recv()
+                self._received += 1
+                waiting = self._waiting.get(number)
+                if waiting is not None:
+                    waiting.put((succeeded, value))
+                if number == 0 and succeeded:
+                    self._wake()
+        self._process.kill()
+        self._process.wait()
+        self._connection.close()
+        for waiting in list(self._waiting.values()):
+            waiting.put((False, Unavailable(_EXITED)))
+        if not self._closing:
+            self._ended()

@@ -1,0 +1,139 @@
+"""The Nodes port over Ray. A lost node stays listed as UNREACHABLE for ``SHOW_LOST_S`` seconds."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any
+
+import ray
+from ray._private.label_utils import validate_label_selector
+from ray._private.state import available_resources_per_node
+
+from orchestrator.adapters.ray.session import answer
+from orchestrator.core.model.entities import Node, NodeState
+from orchestrator.core.model.node_labels import GPU_TYPE, RAY_GPU_TYPE
+from orchestrator.core.model.resources import CPUS, GPUS, MEMORY, Need
+from orchestrator.core.nodes.names import name_of_raylet
+from orchestrator.core.scheduling.demand import Demand
+from orchestrator.ports import Clock
+from workers.contract.messages import SCHEMA
+from workers.system.node_tasks import start_on_node
+from workers.system.shutdown_notices import connected_notices
+
+FIRST_WAIT_S = 2.0  # so that the first pass does not start jobs that would fail
+AGAIN_S = 30.0  # an operator may replace the code without restarting Ray
+
+
+SHOW_LOST_S = 600.0
+_GIB = 1024**3
+_RAY_NAMES = {CPUS: "CPU", GPUS: "GPU", MEMORY: "memory"}
+
+
+class RayNodes:
+    """Needs ``session.connect``. ``listing``: the monotonic time at which ``nodes`` last asked Ray, and Ray's answer."""
+
+    def __init__(self, clock: Clock, here: bool) -> None:
+        """``here``: the cluster is embedded, so it has this server's version."""
+        self._clock, self._here = clock, here
+        self._lost_at: dict[str, float] = {}
+        self._head_version = HeadVersion()
+        self.listing: tuple[float, list[dict[str, Any]]] = 0.0, []
+
+    def nodes(self) -> tuple[Node, ...]:
+        """Return living and recently lost nodes, the head first, then by name. Raises Unavailable."""
+        asked_at = time.monotonic()
+        seen, free = answer(lambda: (ray.nodes(), available_resources_per_node()))
+        self.listing = asked_at, seen
+        stopping = answer(lambda: connected_notices().read(raw["NodeID"] for raw in seen))
+        stopped: dict[str, list[str]] = {}
+        for raw in seen:
+            if not raw["Alive"] and raw["NodeID"] in stopping:
+                stopped.setdefault(name_of_raylet(raw), []).append(raw["NodeID"])
+        now = self._clock.now()
+        names = {name_of_raylet(raw) for raw in seen if raw["Alive"] and "CPU" in raw["Resources"]}
+        nodes = []
+        for raw in seen:
+            if raw["Alive"]:
+                self._lost_at.pop(raw["NodeID"], None)
+            elif now - self._lost_at.setdefault(raw["NodeID"], now) > SHOW_LOST_S or name_of_raylet(raw) in names:
+                continue  # lost for too long, or back under the same name
+            node = _node(raw, free.get(raw["NodeID"], {}))
+            if node.id in stopping or node.name in stopped:
+                node = replace(node, shuts_down=node.id in stopping, stopped_ids=tuple(stopped.get(node.name, ())))
+            is_old = node.head and raw["Alive"] and not self._here and self._head_version.is_old(node.id)
+            nodes.append(replace(node, outdated=True) if is_old else node)
+        return tuple(sorted(nodes, key=lambda node: (not node.head, node.name, node.id)))
+
+    def ask_for(self, demand: Demand) -> None:
+        """Raises Unavailable."""
+        from ray.autoscaler.sdk import request_resources
+
+        needs = [need for need, count in demand for _ in range(count)]
+        bundles = [{_RAY_NAMES[name]: amount * (_GIB if name == MEMORY else 1) for name, amount in n.amounts if amount} for n in needs]
+        answer(lambda: request_resources(bundles=bundles, bundle_label_selectors=[_selector(need) for need in needs] or None), 10.0)
+
+
+@lru_cache(maxsize=1000)
+def _selector(need: Need) -> dict[str, str]:
+    """Return the labels that a new node needs, as far as Ray's syntax can say them. Ray matches a GPU type by its exact name."""
+    wanted = {RAY_GPU_TYPE: frozenset(need.selector.gpu_types)} | {
+        RAY_GPU_TYPE if name == GPU_TYPE else name: values for name, values in need.selector.labels
+    }
+    terms = {name: f"in({','.join(sorted(values))})" for name, values in wanted.items() if values and all(values)}
+    return {name: term for name, term in terms.items() if validate_label_selector({name: term}) is None}
+
+
+def _node(raw: dict[str, Any], free: dict[str, float]) -> Node:
+    total = raw["Resources"]
+    return Node(
+        id=raw["NodeID"],
+        name=name_of_raylet(raw),
+        address=raw["NodeManagerAddress"],
+        state=NodeState.READY if raw["Alive"] else NodeState.UNREACHABLE,
+        cpus=total.get("CPU", 0.0),
+        gpus=int(total.get("GPU", 0)),
+        memory_gb=total.get("memory", 0.0) / _GIB,
+        free_cpus=free.get("CPU", 0.0),
+        free_gpus=free.get("GPU", 0.0),
+        free_memory_gb=free.get("memory", 0.0) / _GIB,
+        head="node:__internal_head__" in total,
+        conditions=() if raw["Alive"] else (raw["DeathReasonMessage"] or "does not respond",),
+        labels={name: value for name, value in raw["Labels"].items() if name != "ray.io/node-id"},
+    )
+
+
+class HeadVersion:
+    """Finds out whether the head, where coordinators run, has an older KeepStep than we do.
+
+    Needs ``session.connect``. Until the head answers, it counts as new: an old one would still
+    refuse a job, and say why."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._schema: int | None = None
+        self._call: Any = None
+        self._asked_at: float | None = None
+
+    def is_old(self, head_id: str) -> bool:
+        with self._lock:
+            wait_s = FIRST_WAIT_S if self._asked_at is None else 0.0
+            if self._call is None and (self._schema or 0) < SCHEMA and (wait_s or time.monotonic() - (self._asked_at or 0.0) > AGAIN_S):
+                self._call, self._asked_at = _ask(head_id), time.monotonic()
+            if self._call is not None and ray.wait([self._call], timeout=wait_s)[0]:
+                with contextlib.suppress(ray.exceptions.RayError):
+                    self._schema = ray.get(self._call)
+                self._call = None
+            return self._schema is not None and self._schema < SCHEMA
+
+
+def _ask(node_id: str) -> Any:
+    def schema() -> int:  # nested, so that Ray sends its code: an old node cannot import it
+        from workers.contract import messages
+
+        return messages.SCHEMA
+
+    return start_on_node(node_id, schema)

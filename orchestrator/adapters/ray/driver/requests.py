@@ -1,0 +1,300 @@
+"""The requests that the server sends to its driver. ``orchestrator.ports`` says what each does."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
+
+from orchestrator.core.model.entities import GroupView, Node
+from orchestrator.core.scheduling.demand import Demand
+from workers.contract.execs import ExecOrder
+from workers.contract.group_spec import GroupSpec
+from workers.contract.health import CheckLevel, CheckResult, HealthReport
+from workers.contract.messages import Grant
+from workers.contract.profiles import Profile
+from workers.contract.secrets import Secrets
+from workers.health.checks.pairing import Pair
+from workers.health.recording import Recording
+from workers.health.rules import HealthConfig
+
+if TYPE_CHECKING:  # the server must not load Ray
+    from orchestrator.adapters.ray.driver.groups import RayGroups
+    from orchestrator.adapters.ray.driver.monitors import RayMonitors
+    from orchestrator.adapters.ray.driver.nodes import RayNodes
+    from orchestrator.adapters.ray.driver.warm_ups import RayWarmUps
+
+Response = TypeVar("Response")
+
+
+@dataclass(frozen=True)
+class RayAdapters:
+    """The parts of the driver that carry out requests."""
+
+    groups: RayGroups
+    warm_ups: RayWarmUps
+    nodes: RayNodes
+    monitors: RayMonitors
+    list_nodes: Callable[[], tuple[Node, ...]]  # also ends a driver whose own node has left
+
+
+class DriverRequest(ABC, Generic[Response]):
+    """A request to the driver, and the type of its response.
+
+    The server waits ``limit_s`` for it. That is slightly longer than the driver's own limit, so
+    that the driver can report a Ray cluster that does not respond.
+    """
+
+    limit_s: ClassVar[float]
+    is_frequent: ClassVar[bool] = False  # every reconciler pass sends it
+
+    @abstractmethod
+    def run(self, adapters: RayAdapters) -> Response:
+        """Carry out the request in the driver."""
+
+
+@dataclass(frozen=True)
+class ObserveGroupsRequest(DriverRequest[dict[tuple[str, int], GroupView]]):
+    keys: Sequence[tuple[str, int]]
+    fence: int | None
+
+    limit_s = 8.0
+    is_frequent = True
+
+    def run(self, adapters: RayAdapters) -> dict[tuple[str, int], GroupView]:
+        return adapters.groups.observe(self.keys, self.fence)
+
+
+@dataclass(frozen=True)
+class ListGroupsRequest(DriverRequest[set[tuple[str, int]]]):
+    limit_s = 8.0
+    is_frequent = True
+
+    def run(self, adapters: RayAdapters) -> set[tuple[str, int]]:
+        return adapters.groups.existing(adapters.warm_ups.list_groups())
+
+
+@dataclass(frozen=True)
+class CreateGroupRequest(DriverRequest[None]):
+    spec: GroupSpec
+    secrets: Secrets
+    fence: int
+
+    limit_s = 13.0
+
+    def run(self, adapters: RayAdapters) -> None:
+        adapters.groups.create(self.spec, self.secrets, self.fence)
+
+
+@dataclass(frozen=True)
+class ReviseGroupRequest(DriverRequest[None]):
+    spec: GroupSpec
+    secrets: Secrets
+    fence: int
+
+    limit_s = 7.0
+
+    def run(self, adapters: RayAdapters) -> None:
+        adapters.groups.revise(self.spec, self.secrets, self.fence)
+
+
+@dataclass(frozen=True)
+class PassGrantRequest(DriverRequest[None]):
+    spec: GroupSpec
+    grant: Grant
+    fence: int
+
+    limit_s = 13.0
+
+    def run(self, adapters: RayAdapters) -> None:
+        adapters.groups.grant(self.spec, self.grant, self.fence)
+
+
+@dataclass(frozen=True)
+class EndGroupRequest(DriverRequest[None]):
+    job_id: str
+    attempt: int
+    grace_s: float
+    save: bool
+    fence: int
+    will_resume: bool
+
+    limit_s = 7.0
+
+    def run(self, adapters: RayAdapters) -> None:
+        adapters.groups.end(self.job_id, self.attempt, self.grace_s, self.save, self.fence, self.will_resume)
+
+
+@dataclass(frozen=True)
+class RemoveGroupRequest(DriverRequest[bool]):
+    job_id: str
+    attempt: int
+    fence: int
+    keep_snapshots: bool
+
+    limit_s = 45.0
+
+    def run(self, adapters: RayAdapters) -> bool:
+        return adapters.groups.remove(self.job_id, self.attempt, self.fence, self.keep_snapshots)
+
+
+@dataclass(frozen=True)
+class StartProfileRequest(DriverRequest[None]):
+    job_id: str
+    attempt: int
+    profile: Profile
+
+    limit_s = 25.0
+
+    def run(self, adapters: RayAdapters) -> None:
+        adapters.groups.profile(self.job_id, self.attempt, self.profile)
+
+
+@dataclass(frozen=True)
+class InjectFaultRequest(DriverRequest[str]):
+    job_id: str
+    attempt: int
+    fault: str
+    rank: int
+
+    limit_s = 25.0
+
+    def run(self, adapters: RayAdapters) -> str:
+        return adapters.groups.drill(self.job_id, self.attempt, self.fault, self.rank)
+
+
+@dataclass(frozen=True)
+class ReadStacksRequest(DriverRequest[dict[int, str]]):
+    job_id: str
+    attempt: int
+
+    limit_s = 25.0
+
+    def run(self, adapters: RayAdapters) -> dict[int, str]:
+        return adapters.groups.stacks(self.job_id, self.attempt)
+
+
+@dataclass(frozen=True)
+class OpenExecRequest(DriverRequest[tuple[int, str]]):
+    job_id: str
+    attempt: int
+    order: ExecOrder
+
+    limit_s = 25.0
+
+    def run(self, adapters: RayAdapters) -> tuple[int, str]:
+        return adapters.groups.open_exec(self.job_id, self.attempt, self.order)
+
+
+@dataclass(frozen=True)
+class CallExecRequest(DriverRequest[Any]):
+    job_id: str
+    attempt: int
+    node: int
+    method: str
+    args: tuple[object, ...]
+
+    limit_s = 10.0
+
+    def run(self, adapters: RayAdapters) -> Any:
+        return adapters.groups.call_exec(self.job_id, self.attempt, self.node, self.method, *self.args)
+
+
+@dataclass(frozen=True)
+class WarmUpRequest(DriverRequest[str | None]):
+    spec: GroupSpec
+    secrets: Secrets
+
+    limit_s = 3800.0
+
+    def run(self, adapters: RayAdapters) -> str | None:
+        return adapters.warm_ups.warm_up(self.spec, self.secrets)
+
+
+@dataclass(frozen=True)
+class EndWarmUpRequest(DriverRequest[None]):
+    node_id: str
+
+    limit_s = 7.0
+
+    def run(self, adapters: RayAdapters) -> None:
+        adapters.warm_ups.end_warm_up(self.node_id)
+
+
+@dataclass(frozen=True)
+class ListNodesRequest(DriverRequest[tuple[Node, ...]]):
+    limit_s = 8.0
+    is_frequent = True
+
+    def run(self, adapters: RayAdapters) -> tuple[Node, ...]:
+        return adapters.list_nodes()
+
+
+@dataclass(frozen=True)
+class AutoscaleRequest(DriverRequest[None]):
+    demand: Demand
+
+    limit_s = 13.0
+
+    def run(self, adapters: RayAdapters) -> None:
+        adapters.nodes.ask_for(self.demand)
+
+
+@dataclass(frozen=True)
+class ReadHealthRequest(DriverRequest[dict[str, HealthReport]]):
+    config: HealthConfig
+    storage: str
+    memories: Mapping[str, str]
+    recordings: Mapping[str, Recording]
+
+    limit_s = 8.0
+    is_frequent = True
+
+    def run(self, adapters: RayAdapters) -> dict[str, HealthReport]:
+        return adapters.monitors.reports(self.config, self.storage, self.memories, self.recordings)
+
+
+@dataclass(frozen=True)
+class ClearConditionsRequest(DriverRequest[HealthReport]):
+    node: str
+    condition_type: str | None
+
+    limit_s = 65.0
+
+    def run(self, adapters: RayAdapters) -> HealthReport:
+        return adapters.monitors.clear(self.node, self.condition_type)
+
+
+@dataclass(frozen=True)
+class CheckNodeRequest(DriverRequest[tuple[CheckResult, ...]]):
+    node: str
+    level: CheckLevel
+
+    limit_s = 4 * 3600.0  # beyond what health.toml allows
+
+    def run(self, adapters: RayAdapters) -> tuple[CheckResult, ...]:
+        return adapters.monitors.check(self.node, self.level)
+
+
+@dataclass(frozen=True)
+class CheckPairRequest(DriverRequest[CheckResult]):
+    pair: Pair
+    use_gpus: bool
+
+    limit_s = 900.0  # beyond what health.toml allows
+
+    def run(self, adapters: RayAdapters) -> CheckResult:
+        return adapters.monitors.check_pair(self.pair, self.use_gpus)
+
+
+@dataclass(frozen=True)
+class ProveStorageRequest(DriverRequest[str | None]):
+    node_id: str
+    url: str
+    nonce: str
+
+    limit_s = 100.0
+
+    def run(self, adapters: RayAdapters) -> str | None:
+        return adapters.monitors.prove_storage(self.node_id, self.url, self.nonce)

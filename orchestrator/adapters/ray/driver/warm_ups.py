@@ -1,0 +1,78 @@
+"""Runs each warm-up in a Ray actor without resources. The actors belong to the driver, so Ray ends them with it.
+
+Import this module only after ``session.connect``, because Ray reads its settings when it is imported.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from base64 import b32encode
+from concurrent.futures import Future
+from dataclasses import replace
+from secrets import token_bytes
+
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from keepstep.frameworks.registry import base_of
+from orchestrator.adapters.ray.driver.idle_workers import add_worker
+from orchestrator.adapters.ray.tls import check_certificates_for_unix_user
+from workers.agent.warm_up import NodeWarmUp
+from workers.contract.group_spec import GroupSpec
+from workers.contract.secrets import Secrets
+from workers.system.node_tasks import make_remote
+
+UNFINISHED = "the warm-up was no longer wanted, or took too long"
+LONGEST_S = 3600.0
+CLEANING_S = 60.0  # after a warm-up, a search for orphans may still report its folders
+
+
+class RayWarmUps:
+    """Implements orchestrator.ports.WarmUps. ``owner``: the installation. ``warm``: the frameworks that nodes may keep imported."""
+
+    def __init__(self, owner: str, warm: tuple[str, ...]) -> None:
+        self._owner, self._warm = owner, warm
+        self._over: dict[str, threading.Event] = {}  # by node id
+        self._ended_at: dict[str, float] = {}  # by the name of the group; monotonic
+
+    def warm_up(self, spec: GroupSpec, secrets: Secrets) -> str | None:
+        if spec.unix_user and not spec.unix_user.optional:
+            check_certificates_for_unix_user()
+        # Under the job's id, its leftovers would hold up the job's next attempt.
+        own_id = f"job-warm{b32encode(token_bytes(5)).decode().lower()}"
+        spec = replace(spec, job_id=own_id, warm=base_of(spec.framework) in self._warm)
+        node_id = spec.nodes[0].node_id
+        over = self._over[node_id] = threading.Event()
+        self._ended_at[spec.key] = math.inf
+        try:
+            add_worker(node_id, over)
+            return UNFINISHED if over.is_set() else self._run_actor(spec, secrets, over)
+        finally:
+            self._ended_at[spec.key] = time.monotonic()
+            self._over.pop(node_id, None)
+
+    def _run_actor(self, spec: GroupSpec, secrets: Secrets, over: threading.Event) -> str | None:
+        there = NodeAffinitySchedulingStrategy(spec.nodes[0].node_id, soft=False)
+        actor = make_remote(NodeWarmUp).options(num_cpus=0, scheduling_strategy=there).remote()
+        try:
+            call: Future[str | None] = actor.run.remote(spec, secrets, self._owner).future()
+            call.add_done_callback(lambda _: over.set())
+            over.wait(min(spec.ready_s, LONGEST_S))
+            return call.result() if call.done() else UNFINISHED
+        except ray.exceptions.RayError as error:
+            return f"the warm-up or its node has died ({type(error).__name__})"
+        finally:
+            ray.kill(actor)
+
+    def end_warm_up(self, node_id: str) -> None:
+        if (over := self._over.get(node_id)) is not None:
+            over.set()
+
+    def list_groups(self) -> set[str]:
+        """Return the names of running and recent warm-ups. They look like orphans, but clean up themselves."""
+        for key, ended_at in self._ended_at.copy().items():
+            if time.monotonic() - ended_at > CLEANING_S:
+                self._ended_at.pop(key, None)
+        return set(self._ended_at)

@@ -1,0 +1,110 @@
+"""Copies a local storage into a shared folder or a bucket. No job may run meanwhile.
+
+The source stays as it is, and no link is followed. A copy that was interrupted is simply made again. The target may hold the files of
+other installations, so only the folders of the source's jobs are replaced there.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import stat
+import subprocess
+from pathlib import Path
+
+from workers.files.index import TOPS
+from workers.files.mirror import Mirror
+from workers.files.script_files import ScriptFiles
+from workers.files.tree import locate, read_unchanged, walk
+from workers.storage.folders import LocalFolder, RemoteFolder, local_path, open_folder
+from workers.system.private_files import make_storage_folder
+
+_log = logging.getLogger(__name__)
+JOBS = "jobs"
+BY_CONTENT = ("bundles", "uploads")  # equal names mean equal contents
+
+
+def copy_storage(source: Path, url: str, installation: str) -> None:
+    """Copy everything except the marker. Raises OSError, and the errors of storage drivers."""
+    if (target := local_path(url)) is None:
+        _copy_to_bucket(source, url)
+    else:
+        _copy_to_folder(source, target, target / f".incoming-{installation}")
+
+
+def _copy_to_folder(source: Path, target: Path, staging: Path) -> None:
+    make_storage_folder(target)
+    LocalFolder(staging).remove_all()
+    staging.mkdir(mode=0o700)
+    tops = [top for top in (JOBS, *BY_CONTENT) if (source / top).is_dir()]
+    for top in tops:
+        _run("cp", "-a", f"{source / top}/.", str(staging / top))  # unlike shutil, it keeps owners, hard links and holes
+    for job_id in LocalFolder(source / JOBS).folders():
+        ScriptFiles(source / JOBS / job_id).mark_code_in(ScriptFiles(staging / JOBS / job_id))
+    _redirect_links(staging, source, target)
+    _run("sync", "-f", str(staging))
+    for top in tops:
+        make_storage_folder(target / top)
+        for name in os.listdir(staging / top):
+            if top == JOBS and os.path.lexists(target / top / name):
+                (target / top / name).rename(staging / f"replaced-{name}")
+            _move_missing(staging / top / name, target / top / name)
+    LocalFolder(staging).remove_all()
+    _run("sync", "-f", str(target))
+
+
+def _redirect_links(staging: Path, source: Path, target: Path) -> None:
+    """Otherwise a script would read outdated files through its own links, and write into a folder that the user deletes."""
+    old_paths = (source, source.resolve())
+    for path, info in walk(LocalFolder(staging, staging), JOBS):
+        if stat.S_ISLNK(info.st_mode):
+            destination = (staging / path).readlink()
+            rest = next((destination.relative_to(old) for old in old_paths if destination.is_relative_to(old)), None)
+            if rest is not None and os.path.lexists(staging.joinpath(*rest.parts[:1])):
+                _replace_link(staging / path, target / rest)
+
+
+def _replace_link(link: Path, destination: Path) -> None:
+    """Keep owner and times, because scripts choose their newest checkpoint by time."""
+    own, above = link.lstat(), link.parent.stat()
+    link.unlink()
+    link.symlink_to(destination)
+    os.lchown(link, own.st_uid, own.st_gid)
+    for path, info in ((link, own), (link.parent, above)):
+        os.utime(path, ns=(info.st_atime_ns, info.st_mtime_ns), follow_symlinks=False)
+
+
+def _move_missing(source: Path, target: Path) -> None:
+    if not os.path.lexists(target):
+        source.rename(target)
+    elif stat.S_ISDIR(source.lstat().st_mode) and stat.S_ISDIR(target.lstat().st_mode):
+        for name in os.listdir(source):
+            _move_missing(source / name, target / name)
+
+
+def _run(*command: str) -> None:
+    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    if done.returncode != 0:
+        raise OSError(done.stderr.partition("\n")[0] or f"{command[0]} ended with exit code {done.returncode}")
+
+
+def _copy_to_bucket(source: Path, url: str) -> None:
+    for top in BY_CONTENT:
+        _upload_tree(LocalFolder(source, source), top, open_folder(url))
+    for job_id in LocalFolder(source / JOBS).folders():
+        files = ScriptFiles(source / JOBS / job_id)
+        job_url = f"{url}/{JOBS}/{job_id}"
+        target = open_folder(job_url)
+        target.remove_all()
+        for top in set(os.listdir(files.home)).difference(TOPS):
+            _upload_tree(files.root, top, target)
+        Mirror(files.home, job_url, _log.warning).export(files.read_start_ns())  # a bucket has its own format for these
+
+
+def _upload_tree(root: LocalFolder, top: str, target: LocalFolder | RemoteFolder) -> None:
+    for path, info in walk(root, top):
+        if stat.S_ISDIR(info.st_mode):
+            raise OSError(f"{path!r} in {root.url} is a mount point, unreadable or too deep")
+        if stat.S_ISREG(info.st_mode):
+            folder, name = locate(target, path)
+            folder.write(name, read_unchanged(root, path, info, lambda: None))

@@ -1,0 +1,1 @@
+"""PURE: what users may do, how much they may occupy, and whose jobs stay apart."""

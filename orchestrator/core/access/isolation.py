@@ -1,0 +1,57 @@
+"""Says which projects need a Unix user, and where jobs are not kept apart. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from orchestrator.core.access.permissions import ALL_PROJECTS, User, UserRole
+from orchestrator.core.model.projects import Project
+
+# Above the defaults of useradd's subordinate ids, systemd's containers, FreeIPA and SSSD.
+DEFAULT_UIDS = range(2_010_000_000, 2_100_000_000)
+
+
+@dataclass(frozen=True)
+class IsolationSupport:
+    """What an installation offers. ``obstacles``: why a Unix user cannot run jobs there, each with its remedy."""
+
+    switches_users: bool
+    object_store: bool = False
+    obstacles: tuple[str, ...] = ()
+
+
+def shared_projects(projects: Sequence[Project], users: Sequence[User]) -> list[Project]:
+    """Return the projects in which someone other than an admin may run jobs."""
+    joined = {name for user in users if user.role in (UserRole.SUBMITTER, UserRole.OPERATOR) for name in user.projects}
+    return [project for project in projects if project.name in joined or ALL_PROJECTS in joined]
+
+
+def isolation_gaps(projects: Sequence[Project], users: Sequence[User], support: IsolationSupport) -> list[str]:
+    """Return a text for each gap that affects one of the ``users`` who is not an admin. A person alone has none."""
+    shared = shared_projects(projects, users)
+    exposed = [project for project in shared if not support.switches_users and project.unix_user is None]
+    isolated = [project for project in shared if project not in exposed]
+    gaps = []
+    if exposed:
+        gaps.append(
+            f"Jobs of {_names(exposed)} run as the user of Ray, because KeepStep does not run as root. Whoever submits there can read "
+            "the admin's token, and read, change and delete all jobs' files and secrets. To keep jobs apart, run KeepStep as root"
+        )
+    for user in sorted({project.unix_user for project in shared if project.unix_user}):
+        together = [project for project in projects if project.unix_user == user]
+        if len(together) > 1:
+            gaps.append(f"Jobs of {_names(together)} all run as {user}, so they can read each other's files and secrets. Give each its own")
+    if isolated:
+        gaps += [f"Jobs of {_names(isolated)} will fail, because {obstacle}" for obstacle in support.obstacles]
+    if isolated and support.object_store:
+        gaps.append(
+            "The storage is an object store, so only its own rules keep projects apart, and their jobs do not get the nodes' login. "
+            "Give each project a `--unix-user` with its own login there"
+        )
+    return gaps
+
+
+def _names(projects: Sequence[Project]) -> str:
+    names = ", ".join(project.name for project in projects)
+    return f"project {names}" if len(projects) == 1 else f"the projects {names}"

@@ -1,0 +1,68 @@
+"""What the rule of a set sees, and what it decides. PURE values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from keepstep.schemas import Findings
+from orchestrator.core.experiments.trials import Cluster, Trial
+from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.model.experiment_state import Member, SetState
+from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.spec.job_spec import JobSpec
+
+
+class Seen(NamedTuple):
+    """``job``: None if it was deleted."""
+
+    member: Member
+    job: Job | None
+
+
+class Score(NamedTuple):
+    """A member's newest value of the metric up to its rung. ``step``: None if it has none. ``value``: None also for NaN."""
+
+    step: int | None
+    value: float | None
+
+
+@dataclass(frozen=True)
+class Roster:
+    """The members that a rule may have to decide about. Its size does not grow with the set, except once per rung.
+
+    ``scores`` (by number) and ``trials`` (by name) come from storage, so they arrive later. ``problem``: why that takes long."""
+
+    counts: dict[JobState, int]
+    active: Sequence[Seen] = ()
+    due: Sequence[Seen] = ()  # the first ``max_parallel``
+    everyone: Sequence[Member] = ()  # only for a sweep, while none is active or due
+    scores: Mapping[int, Score] = field(default_factory=dict)
+    trials: Mapping[str, Trial] = field(default_factory=dict)
+    cluster: Cluster = field(default_factory=Cluster)
+    problem: str = ""
+
+
+class Start(NamedTuple):
+    """Make a job for a member. ``follows``: its job in the set that this one retries, whose checkpoint it starts from."""
+
+    member: Member
+    spec: JobSpec
+    stop_at: int | None = None
+    follows: Job | None = None
+
+
+@dataclass
+class Moves:
+    """One decision. The store saves it in one transaction, except for ``requests`` and ``kills``, which follow."""
+
+    state: SetState
+    members: list[Member] = field(default_factory=list)  # that have changed
+    starts: list[Start] = field(default_factory=list)
+    promotions: dict[str, int | None] = field(default_factory=dict)  # job id -> its new ``stop_at``
+    requests: dict[str, Desired] = field(default_factory=dict)  # by job id
+    kills: dict[str, int] = field(default_factory=dict)  # job id -> rank
+    events: list[Event] = field(default_factory=list)
+    findings: Findings | None = None
+    cancels: bool = False  # all members that have not ended

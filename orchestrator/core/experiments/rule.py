@@ -1,0 +1,82 @@
+"""Decides about one sweep or study: (set, its members, now) -> the set's new status and its moves. PURE.
+
+Invariants: a set is final only after all its members are; a set that is suspended or held starts nothing; nothing depends on an event.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from keepstep.reasons import Reason, mark_source
+from orchestrator.core.experiments import sweep
+from orchestrator.core.experiments.decision import Moves, Roster
+from orchestrator.core.experiments.studies import rule as study
+from orchestrator.core.lifecycle import chains
+from orchestrator.core.model.entities import Event, Job, Parent
+from orchestrator.core.model.experiment_state import Ending, SetState
+from orchestrator.core.model.holds import Hold
+from orchestrator.core.model.states import Desired, JobState
+
+_S = JobState
+WORDS = {
+    "running": (_S.STARTING, _S.RUNNING, _S.RECOVERING, _S.CANCELLING), "waiting": (_S.PENDING,), "suspended": (_S.SUSPENDED,),
+    "succeeded": (_S.SUCCEEDED,), "failed": (_S.FAILED,), "cancelled": (_S.CANCELLED,),
+}  # fmt: skip
+
+
+def decide(job: Job, roster: Roster, parents: Mapping[str, Parent], hold: Hold | None, now: float) -> tuple[Job, Moves]:
+    assert job.set_state is not None
+    moves = Moves(replace(job.set_state, counts=roster.counts))
+    if job.chain.awaits and job.desired is Desired.RUN:
+        step = chains.follow(replace(job, state=_S.PENDING, suspended_at=None), parents, now)
+        moves.events += step.events
+        return step.job, moves
+    if job.desired is Desired.CANCEL and moves.state.ending is None:
+        moves.state = replace(moves.state, ending=Ending(_S.CANCELLED, Reason.CANCELLED, ""))
+    if moves.state.ending is None:
+        may_start = job.desired is Desired.RUN and hold is None
+        (sweep.advance if job.spec.sweep else study.advance)(job, roster, moves, may_start, now)
+    moves.cancels = moves.state.ending is not None and not all(state.final for state in roster.counts)
+    state, reason, message = _status(job, roster, moves, hold)
+    if (state, reason) != (job.state, job.reason):
+        moves.events.append(Event(job.id, now, str(reason), message))
+    return replace(
+        job, state=state, reason=str(reason), message=message, set_state=moves.state, ended_at=now if state.final else None,
+        started_at=job.started_at or (now if roster.counts.keys() - {_S.PENDING} else None),
+        suspended_at=(job.suspended_at or now) if state is _S.SUSPENDED else None,
+    ), moves  # fmt: skip
+
+
+def _status(job: Job, roster: Roster, moves: Moves, hold: Hold | None) -> tuple[JobState, str, str]:
+    ending, counts = moves.state.ending, summary(job, moves.state)
+    if ending is not None and not moves.cancels:
+        return ending.state, ending.reason, ending.message or f"cancelled; {counts}"
+    if ending is not None and ending.state is _S.CANCELLED:
+        return _S.CANCELLING, Reason.CANCEL_REQUESTED, f"cancel requested; {counts}"
+    if ending is not None:
+        return _S.RUNNING, Reason.TRAINING, f"ending its other members; {counts}"
+    runs = any(state in roster.counts for state in WORDS["running"])
+    if job.desired is Desired.SUSPEND or hold is not None:
+        reason, text = Reason.SUSPENDED, f"suspended; {counts}"
+        if job.desired is Desired.RUN and hold is not None:
+            reason, text = hold.reason, f"suspended, because {hold.why}; {counts}; {hold.remedy}"
+        if runs or _S.PENDING in roster.counts:
+            return job.state, Reason.SUSPEND_REQUESTED, f"its members are saving their state; {counts}"
+        return _S.SUSPENDED, reason, text
+    first = None if runs else next((seen.job for seen in roster.active if seen.job and not seen.job.state.final), None)
+    stuck = first is not None and first.reason not in (Reason.SUBMITTED, Reason.AT_RUNG, Reason.RESUMED)
+    why_stuck = f"{first.name}: {mark_source(first.message, first.message_source)}" if first and stuck else ""
+    text = "; ".join(filter(None, (counts, why_stuck, roster.problem)))
+    if job.started_at is None and not roster.counts.keys() - {_S.PENDING}:
+        return _S.PENDING, first.reason if first else Reason.SUBMITTED, text
+    return _S.RUNNING, Reason.TRAINING, text
+
+
+def summary(job: Job, state: SetState) -> str:
+    """Return "27 members: 8 running, 3 suspended, 16 not started"."""
+    counts = {word: sum(state.counts.get(each, 0) for each in states) for word, states in WORDS.items()}
+    if job.spec.sweep:
+        counts["not started"] = state.total - state.started
+    noun = f"{state.total:,} member{'s' * (state.total > 1)}" if job.spec.sweep else f"up to {state.total} trials"
+    return f"{noun}: {', '.join(f'{count:,} {word}' for word, count in counts.items() if count) or 'starting'}"

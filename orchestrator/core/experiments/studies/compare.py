@@ -1,0 +1,295 @@
+"""The study ``compare``: one task in several frameworks or settings, and what its full run would cost in each. PURE.
+
+    total cost = hours of the nodes x their price + hours of people x their wage + cost of failures
+
+All jobs are priced for equal work, and the lowest total wins.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+from keepstep.common.formatting.units import format_money, format_number
+from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.schemas import Bar, Findings
+from orchestrator.core.experiments.findings import findings, share
+from orchestrator.core.experiments.studies import equal_work
+from orchestrator.core.experiments.studies.compare_report import Row, build_tables, collect_figures, draw_curves
+from orchestrator.core.experiments.studies.equal_work import WINDOW, ComparedJob, EqualWork, RunLength, describe_target
+from orchestrator.core.experiments.studies.full_run import METHOD, RunEstimate, describe_range, estimate_run
+from orchestrator.core.experiments.trials import Spread, Trial, Trials, Unusable, flat, study_name, timing, trial_spec
+from orchestrator.core.model.periods import HOUR
+from orchestrator.core.model.states import JobState
+from orchestrator.core.spec.errors import FieldError, InvalidSpec
+from orchestrator.core.spec.experiments import Study
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.spec.value_types import STORED
+
+NOISE = 0.05  # smaller differences never count
+LETTERS = "abcdefgh"
+KILL_AFTER, KILL_STEPS = 10, 20
+
+
+@dataclass(frozen=True)
+class CostRanking:
+    """The jobs' full runs by letter. ``totals``: the lowest first; in money, or without prices in GPU or CPU hours."""
+
+    work: EqualWork
+    runs: Mapping[str, RunEstimate]
+    rows: Mapping[str, Row]
+    totals: Mapping[str, Spread]
+    format_total: Callable[[float], str]
+    caveat: str = ""
+
+    @property
+    def leaders(self) -> list[str]:
+        """The cheapest job, and those within its noise: their ranges overlap, or they differ by NOISE at most."""
+        best = min(self.totals.values())
+        return [key for key, total in self.totals.items() if total.low <= best.high or total.value <= (1 + NOISE) * best.value]
+
+
+def rivals(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
+    """Return the jobs by letter. The others have the study's name, project, secrets and labels, so that their trials are found with it."""
+    shared = {"name": spec.name, "project": spec.project, "secrets": spec.secrets, "labels": spec.labels}
+    others = (JobSpec.model_validate_json(json.dumps(other), context=STORED).model_copy(update=shared) for other in study.others)
+    return dict(zip(LETTERS, (spec, *others), strict=False))
+
+
+def planned(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
+    """The jobs take turns, so that a busy hour does not hit only one. Each repeat has another seed."""
+    jobs, specs = rivals(spec, study), dict[str, JobSpec]()
+    for repeat in range(study.repeats):
+        seed = (study.seed + repeat) % 2**32
+        specs |= {f"{key}{repeat + 1}": trial_spec(job, study, f"{key}{repeat + 1}", seed=seed) for key, job in jobs.items()}
+    return specs | {
+        f"{key}_kill": trial_spec(job, study, f"{key}_kill", steps=KILL_STEPS, pauses=[KILL_AFTER]) for key, job in jobs.items()
+    }
+
+
+def require_length(spec: JobSpec, study: Study) -> None:
+    """Raise InvalidSpec if nothing says where the full run ends."""
+    if study.until is None and equal_work.find_length(rivals(spec, study), study) is None:
+        text = "is required to price the full run, because no job has success.steps. Give the steps of the first job"
+        raise InvalidSpec(FieldError("study.total_steps", f"{text}: `keepstep study compare FILES --total-steps N`"))
+
+
+def conclude(trials: Trials) -> Findings:
+    study = trials.study
+    specs = rivals(trials.spec, study)
+    length = equal_work.find_length(specs, study)
+    if length is None and study.until is None:  # release 0.2 accepted such a study
+        raise Unusable(f"No job has success.steps, so the full run has no length. Run {_retry_command(trials, 'total_steps=N')}.")
+    jobs, failures = _run_trials(trials, specs, length)
+    ranking = _choose_ranking(trials, jobs, length)
+    verdict, message = _judge(trials, jobs, ranking)
+    winner = jobs[ranking.leaders[0]].name if verdict == "winner" else None
+    rows = [*ranking.rows.values()]
+    measured, projected = build_tables(rows, study, trials.cluster.currency)
+    return findings(
+        verdict,
+        " ".join([message, *failures]),
+        bars=[] if verdict == "unknown" else _build_bars(jobs, ranking, trials.cluster.currency),
+        tables=[measured] if verdict == "unknown" else [measured, projected],
+        charts=draw_curves({job.name: job.runs[-1] for job in jobs.values()}, study),
+        notes=_write_notes(trials, jobs, ranking),
+        data={"winner": winner, "equal_work": ranking.work.basis, "jobs": [*map(flat, rows)]},
+    )
+
+
+def _run_trials(trials: Trials, specs: Mapping[str, JobSpec], length: RunLength | None) -> tuple[dict[str, ComparedJob], list[str]]:
+    """Return the jobs by letter, and why others are missing. A job that fails once does not run again.
+
+    Raises Unusable as soon as more trials cannot lead to an answer."""
+    names = [trials.spec.name, *(str(other["name"]) for other in trials.study.others)]
+    labels = {key: name if names.count(name) == 1 else f"{name} ({key})" for key, name in zip(specs, names, strict=True)}
+    jobs: dict[str, ComparedJob] = {}
+    failures: dict[str, str] = {}
+    for name in trials.planned:
+        key = name[0]
+        if name.endswith("_kill") or key in failures:
+            continue
+        job = jobs.get(key) or ComparedJob(labels[key], specs[key], (), ())
+        try:
+            jobs[key] = _add_trial(job, trials.run(name), trials.study)
+        except Unusable as error:
+            jobs.pop(key, None)
+            failures[key] = str(error)
+        if len(specs) - len(failures) < 2:
+            raise Unusable(" ".join(failures.values()))
+        if length and length.key in failures:
+            raise Unusable(f"{failures[length.key]} That job sets the length of the full run, so fix it or leave it out.")
+        _require_equal_work(trials, jobs)
+    return jobs, [*failures.values()]
+
+
+def _add_trial(job: ComparedJob, trial: Trial, study: Study) -> ComparedJob:
+    distances = [*job.distances]
+    if study.until is not None:
+        if not trial.curve:
+            raise Unusable(
+                trial.failure or f"{trial.job.name} reported no metric {study.metric!r}. It has: {', '.join(trial.job.metrics) or 'none'}."
+            )
+        distances.append(equal_work.measure_distance(trial, study.metric, study.until))
+        if distances[-1].has_reached and trial.job.state is JobState.CANCELLED:  # release 0.2 did not mark these trials
+            trial = replace(trial, job=replace(trial.job, stop_at=trial.curve[-1].step))
+    timing(trial)
+    return ComparedJob(job.name, job.spec, [*job.runs, trial], distances)
+
+
+def _require_equal_work(trials: Trials, jobs: Mapping[str, ComparedJob]) -> None:
+    """Raise Unusable if the steps of one job cannot be converted into those of another."""
+    study = trials.study
+    with_target = _retry_command(trials, "until=VALUE")
+    for job in jobs.values():
+        if any(distance.is_instant for distance in job.distances):
+            text = f"{job.name} was at {describe_target(study)} from its first values, so KeepStep cannot tell how fast it learns."
+            raise Unusable(f"{text} Choose a harder target: {with_target}.")
+        if job.batch is None and study.until is None and not equal_work.has_same_batch(jobs, study):
+            raise Unusable(
+                f"KeepStep cannot see the batch size of {job.name}, so it cannot price equal work."
+                f" If all jobs have the same global batch, run {_retry_command(trials, 'batch=fixed')}."
+                f" If not, give the {study.metric} to reach: {_retry_command(trials, 'until=VALUE', 'steps=10000')}."
+            )
+
+
+def _choose_ranking(trials: Trials, jobs: Mapping[str, ComparedJob], length: RunLength | None) -> CostRanking:
+    """Prefer equal samples. Early progress says little about a long run, so it counts only if it changes the answer."""
+    study = trials.study
+    arrived = [key for key, job in jobs.items() if not job.missed_target]
+    if length is None or not arrived:
+        return _rank_jobs(trials, jobs, equal_work.match_target(jobs, study))
+    samples = equal_work.match_samples(jobs, length, study)
+    by_samples = _rank_jobs(trials, jobs, samples) if samples else None
+    if by_samples and study.until is None:
+        return by_samples
+    if length.key not in arrived:
+        if samples is None:
+            raise Unusable(_describe_miss(trials, [jobs[length.key].name]))
+        length = RunLength(arrived[0], samples.steps[arrived[0]][0])
+    by_progress = _rank_jobs(trials, jobs, equal_work.match_progress(jobs, length, study))
+    if by_samples is None or set(by_samples.leaders) != set(by_progress.leaders):
+        return by_progress
+    return replace(by_samples, caveat=_describe_other_totals(jobs, by_samples, by_progress, study))
+
+
+def _describe_other_totals(jobs: Mapping[str, ComparedJob], by_samples: CostRanking, by_progress: CostRanking, study: Study) -> str:
+    """Name the totals for equal progress that differ from those for equal samples. A job that missed the target has none."""
+    totals = [
+        f"{jobs[key].name} costs {by_progress.format_total(total.value)}"
+        for key, total in by_progress.totals.items()
+        if not jobs[key].missed_target and not math.isclose(total.value, by_samples.totals[key].value, rel_tol=NOISE)
+    ]
+    if not totals:
+        return ""
+    return f"If the jobs keep learning as they did up to {describe_target(study)}, {' and '.join(totals)} for the same result."
+
+
+def _rank_jobs(trials: Trials, jobs: Mapping[str, ComparedJob], work: EqualWork) -> CostRanking:
+    study = trials.study
+    people = {key: hours * (study.wage or 0.0) for key, hours in zip(LETTERS, study.hours, strict=False)}
+    runs: dict[str, RunEstimate] = {}
+    rows: dict[str, Row] = {}
+    for key, job in jobs.items():
+        killed = trials.run(f"{key}_kill")
+        runs[key] = estimate_run(job.spec, job.runs, work.steps[key], trials.cluster, killed)
+        rows[key] = collect_figures(job, killed, runs[key], people.get(key))
+    if all(run.cost for run in runs.values()):
+        costs = {key: row["total_cost"] for key, row in rows.items()}
+        return CostRanking(work, runs, rows, _sort_totals(costs), partial(format_money, currency=trials.cluster.currency))
+    hours = {key: run.seconds.times(_count_devices(jobs[key].spec) / HOUR) for key, run in runs.items()}
+    unit = "GPU hours" if any(job.spec.resources.gpus_per_node for job in jobs.values()) else "CPU hours"
+    return CostRanking(work, runs, rows, _sort_totals(hours), lambda amount: f"{format_number(amount)} {unit}")
+
+
+def _sort_totals(totals: Mapping[str, Spread]) -> dict[str, Spread]:
+    return dict(sorted(totals.items(), key=lambda item: item[1]))
+
+
+def _count_devices(spec: JobSpec) -> float:
+    resources = spec.resources
+    return (resources.nodes + resources.spare_nodes) * (resources.gpus_per_node or resources.cpus_per_node)
+
+
+def _judge(trials: Trials, jobs: Mapping[str, ComparedJob], ranking: CostRanking) -> tuple[str, str]:
+    """Return the verdict and the message. A job that missed the target loses only if its steps so far already cost more."""
+    missed = [job.name for job in jobs.values() if job.missed_target]
+    if any(jobs[key].missed_target for key in ranking.leaders):
+        return "unknown", _describe_miss(trials, missed)
+    hardware = {(job.spec.resources.gpus_per_node > 0, run.gpu_types) for job in jobs.values() for run in job.runs}
+    if len(hardware) > 1 and not all(run.cost for run in ranking.runs.values()):
+        text = "The trials ran on different hardware, and a price is missing."
+        return "unknown", f"{text} Add `prices` to the server's settings, then run {_retry_command(trials)}."
+
+    best, *others = ranking.totals
+    amounts = {key: ranking.format_total(total.value) for key, total in ranking.totals.items()}
+    against = " and ".join(f"{amounts[key]} for {_label_job(jobs[key])}" for key in others)
+    figures = f"its full run costs {amounts[best]}, against {against}."
+    close = " and ".join(jobs[key].name for key in ranking.leaders[1:])
+    if close:
+        sentences = [f"No clear winner. {_label_job(jobs[best])} is within the noise of {close}: {figures}"]
+    else:
+        sentences = [f"Use {_label_job(jobs[best])}: {figures}"]
+    sentences.append(f"Each job is priced for {ranking.work.text}.")
+    if ranking.caveat:
+        sentences.append(ranking.caveat)
+    if missed:
+        sentences.append(f"{' and '.join(missed)} did not reach {describe_target(trials.study)} in every trial, and may cost more.")
+    if trials.study.repeats == 1:
+        sentences.append("With one trial each, the noise is unknown.")
+    return "tie" if close else "winner", " ".join(sentences)
+
+
+def _describe_miss(trials: Trials, names: Sequence[str]) -> str:
+    study = trials.study
+    longer = _retry_command(trials, "steps=N", "minutes=M")
+    text = f"{' and '.join(names)} did not reach {describe_target(study)} in every trial, so KeepStep cannot price equal work."
+    return f"{text} Choose an easier target, or allow more than {study.steps:,} steps and {study.minutes:g} min: {longer}."
+
+
+def _retry_command(trials: Trials, *changes: str) -> str:
+    options = "".join(f" --set study.{change}" for change in changes)
+    return f"`keepstep retry {shlex.quote(study_name(trials.spec, trials.study))}{options}`"
+
+
+def _label_job(job: ComparedJob) -> str:
+    return f"{job.name} ({FRAMEWORKS[job.spec.framework].title or job.spec.framework})"
+
+
+def _build_bars(jobs: Mapping[str, ComparedJob], ranking: CostRanking, currency: str | None) -> list[Bar]:
+    highest = max(ranking.totals.values()).value
+    return [
+        Bar(
+            name=_label_job(jobs[key]),
+            share=total.value / highest if highest else 0.0,
+            total=total.in_words(ranking.format_total),
+            detail=f"{ranking.runs[key].steps:,} steps on {ranking.runs[key].describe_hardware(currency)}",
+        )
+        for key, total in ranking.totals.items()
+    ]
+
+
+def _write_notes(trials: Trials, jobs: Mapping[str, ComparedJob], ranking: CostRanking) -> list[str]:
+    study = trials.study
+    notes = [f"{describe_range(study.repeats)} A difference counts if the ranges do not overlap, and it is above {share(NOISE)}."]
+    if study.until is not None:
+        notes.append(f"A job has reached the target when the mean of its last {WINDOW} values has.")
+    elif len({job.batch for job in jobs.values()} - {None}) > 1:
+        notes.append("A larger batch may need more samples for the same result. Measure that with --until.")
+    for key, job in jobs.items():
+        if job.spec.success.steps not in (None, ranking.runs[key].steps):
+            notes.append(
+                f"{job.name} is priced for {ranking.runs[key].steps:,} steps, but its success.steps is {job.spec.success.steps:,}."
+            )
+        if ranking.rows[key]["recovery_failed"]:
+            notes.append(f"{job.name} did not recover from its kill, so each failure costs half of its run.")
+    notes += [METHOD, trials.cluster.note]
+    if not all(run.cost for run in ranking.runs.values()):
+        notes.append("The server has no price for some of these nodes, so only the hours of the hardware count.")
+    elif not study.hours:
+        notes.append("The work of people is not counted. Add it with --hours and --wage.")
+    return notes

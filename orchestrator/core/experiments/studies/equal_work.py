@@ -1,0 +1,132 @@
+"""Decides how many steps each job of a comparison needs for the same work. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from statistics import fmean, median
+from typing import NamedTuple
+
+from orchestrator.core.experiments.trials import Curve, Trial
+from orchestrator.core.spec.experiments import Study
+from orchestrator.core.spec.job_spec import JobSpec
+
+WINDOW = 10  # values per mean, because single steps are noisy
+
+
+class RunLength(NamedTuple):
+    """The full run is ``steps`` steps of the job with the letter ``key``."""
+
+    key: str
+    steps: float
+
+
+@dataclass(frozen=True)
+class TargetDistance:
+    """The steps that a trial needed to the target. Unless it ``has_reached`` it, they are a lower bound.
+
+    ``lag``: the steps by which the mean trails the metric. ``is_instant``: the first mean was at the target already."""
+
+    steps: int
+    has_reached: bool
+    lag: float = 0.0
+    is_instant: bool = False
+
+
+@dataclass(frozen=True)
+class ComparedJob:
+    """A job and its trials. ``distances``: one for each of ``runs``; empty without a target."""
+
+    name: str
+    spec: JobSpec
+    runs: Sequence[Trial]
+    distances: Sequence[TargetDistance]
+
+    @property
+    def batch(self) -> int | None:
+        return self.runs[0].facts.global_batch
+
+    @property
+    def missed_target(self) -> bool:
+        return not all(distance.has_reached for distance in self.distances)
+
+
+@dataclass(frozen=True)
+class EqualWork:
+    """``steps``: of the full run, by the job's letter and for each of its trials. ``text`` completes "Each job is priced for"."""
+
+    basis: str
+    steps: Mapping[str, Sequence[float]]
+    text: str
+
+
+def find_length(specs: Mapping[str, JobSpec], study: Study) -> RunLength | None:
+    """Return ``total_steps`` of the first job, or else the first ``success.steps``; None if there is neither."""
+    if study.total_steps:
+        return RunLength(next(iter(specs)), study.total_steps)
+    return next((RunLength(key, spec.success.steps) for key, spec in specs.items() if spec.success.steps), None)
+
+
+def reached(curve: Curve, metric: str, target: float) -> int | None:
+    """Return the index of the point at which the mean of the last WINDOW values has reached ``target``.
+
+    A loss must fall. Any other metric must cross the target, coming from its first value."""
+    known = [(index, point.value) for index, point in enumerate(curve) if point.value is not None]
+    window = _window_size(curve)
+    sign = 1 if "loss" in metric.lower() or (known and known[0][1] >= target) else -1
+    for end in range(window, len(known) + 1):
+        if sign * fmean(value for _, value in known[end - window : end]) <= sign * target:
+            return known[end - 1][0]
+    return None
+
+
+def measure_distance(trial: Trial, metric: str, target: float) -> TargetDistance:
+    """Return how far the target was for a trial that has a curve."""
+    curve = trial.curve
+    last = reached(curve, metric, target)
+    if last is None:
+        return TargetDistance(curve[-1].step - trial.first_step, has_reached=False)
+    first = last + 1 - _window_size(curve)
+    lag = (curve[last].step - curve[first].step) / 2
+    return TargetDistance(curve[last].step - trial.first_step, has_reached=True, lag=lag, is_instant=first == 0)
+
+
+def describe_target(study: Study) -> str:
+    return f"{study.metric} {study.until:g}"
+
+
+def has_same_batch(jobs: Mapping[str, ComparedJob], study: Study) -> bool:
+    """Return whether the user says that all batches are the same, and no trial shows otherwise."""
+    return study.batch == "fixed" and len({job.batch for job in jobs.values()} - {None}) <= 1
+
+
+def match_target(jobs: Mapping[str, ComparedJob], study: Study) -> EqualWork:
+    """Let each full run end at the target."""
+    steps = {key: [distance.steps for distance in job.distances] for key, job in jobs.items()}
+    return EqualWork("target", steps, f"a run that ends at {describe_target(study)}. For a longer run, add --total-steps N")
+
+
+def match_samples(jobs: Mapping[str, ComparedJob], length: RunLength, study: Study) -> EqualWork | None:
+    """Give each job the samples of ``length``. Return None if a batch is unknown, unless the user says that all are the same."""
+    batches = {key: job.batch for key, job in jobs.items() if job.batch}
+    if len(batches) == len(jobs):
+        samples = length.steps * batches[length.key]
+        steps = {key: [samples / batches[key]] * len(job.runs) for key, job in jobs.items()}
+        return EqualWork("samples", steps, f"{samples:,.0f} samples, as in {length.steps:,.0f} steps of {jobs[length.key].name}")
+    if has_same_batch(jobs, study):
+        steps = {key: [length.steps] * len(job.runs) for key, job in jobs.items()}
+        return EqualWork("samples", steps, f"{length.steps:,.0f} steps, because you said that their batches are the same")
+    return None
+
+
+def match_progress(jobs: Mapping[str, ComparedJob], length: RunLength, study: Study) -> EqualWork:
+    """Give a job that needed twice the steps to the target twice the steps of ``length``."""
+    needed = {key: [max(1.0, distance.steps - distance.lag) for distance in job.distances] for key, job in jobs.items()}
+    factor = length.steps / median(needed[length.key])
+    steps = {key: [factor * count for count in counts] for key, counts in needed.items()}
+    text = f"the progress of {length.steps:,.0f} steps of {jobs[length.key].name}"
+    return EqualWork("progress", steps, f"{text}, assuming that it keeps learning as it did up to {describe_target(study)}")
+
+
+def _window_size(curve: Curve) -> int:
+    return WINDOW if len(curve) > 1 and curve[1].step - curve[0].step < WINDOW else 1  # rare values are means already

@@ -1,0 +1,263 @@
+"""A trial: its job spec, and what it has measured. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from statistics import fmean, median
+from typing import Any, NamedTuple
+
+from keepstep.protocol.trial_facts import TrialFacts, read_facts
+from keepstep.reasons import Reason, mark_source
+from orchestrator.core.insights.bottleneck import MeanStep, mean_step
+from orchestrator.core.ledger.totals import Totals
+from orchestrator.core.model.entities import Attempt, Checkpoint, Event, Job
+from orchestrator.core.model.periods import HOUR
+from orchestrator.core.model.states import JobState
+from orchestrator.core.spec.changes import with_changes
+from orchestrator.core.spec.experiments import Study
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.spec.sections import Checkpoint as CheckpointSection
+from orchestrator.core.spec.sections import Success
+from orchestrator.core.spec.sweep_values import member_name
+from workers.contract.messages import Incident, RankReport
+from workers.contract.timesheet import Bucket
+
+RESTARTS = 3  # for the kill of a study, and for real failures
+PRIOR_NODE_HOURS = 24_000 / 6.5  # per failure: Kokolis et al., "Revisiting Reliability in Large-Scale ML Research Clusters", HPCA 2025
+FEWEST_TIMED = 5  # steps
+
+
+class Point(NamedTuple):
+    """``at``: Unix seconds. ``value``: None for NaN and infinity."""
+
+    step: int
+    at: float
+    value: float | None
+
+
+Curve = Sequence[Point]
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """The cluster's failures of the last 30 days, without drills and errors of scripts."""
+
+    failures: int = 0
+    node_hours: float = 0.0
+    currency: str | None = None
+
+    @property
+    def failures_per_node_hour(self) -> float:
+        """The mean of a gamma prior that is worth one failure, so that a young cluster gets a published rate."""
+        return (self.failures + 1) / (self.node_hours + PRIOR_NODE_HOURS)
+
+    def seconds_between_failures(self, nodes: int) -> float:
+        return HOUR / self.failures_per_node_hour / nodes
+
+    @property
+    def note(self) -> str:
+        seen = f"{self.failures} failure{'s' * (self.failures != 1)} in {self.node_hours:,.1f} node hours of the last 30 days"
+        rate = f"one failure in {1 / self.failures_per_node_hour:,.0f} node hours"
+        return f"This cluster had {seen}. Together with a published rate, which counts as one failure, KeepStep expects {rate}."
+
+
+@dataclass(frozen=True)
+class Trial:
+    """``attempt``: the newest with timed steps. ``curve``: of the study's metric. ``logs``: by generation and rank.
+
+    While the trial runs, only the first three are filled in."""
+
+    job: Job
+    attempt: Attempt | None = None
+    curve: Curve = ()
+    totals: Totals = field(default_factory=Totals)
+    events: Sequence[Event] = ()
+    incidents: Sequence[Incident] = ()
+    checkpoint: Checkpoint | None = None
+    logs: Mapping[tuple[int, int], str] = field(default_factory=dict)
+    gpu_types: frozenset[str] = frozenset()
+    logs_truncated: bool = False
+
+    @property
+    def ranks(self) -> list[RankReport]:
+        return [rank for rank in self.attempt.ranks if not rank.serves] if self.attempt else []
+
+    @property
+    def first_step(self) -> int:
+        """The step that it starts from."""
+        return self.job.origin.step if self.job.origin else 0
+
+    @property
+    def log(self) -> str:
+        """Of rank 0."""
+        return "".join(text for (_, rank), text in sorted(self.logs.items()) if rank == 0)
+
+    @cached_property
+    def facts(self) -> TrialFacts:
+        return read_facts(self.log)
+
+    @property
+    def hourly(self) -> float | None:
+        """The price of its nodes; None unless all have one."""
+        cost, held_s = self.totals.cost(), self.totals.held_s
+        return cost / held_s * HOUR if cost is not None and held_s and not self.totals.missing_prices else None
+
+    @property
+    def recovery_s(self) -> float | None:
+        """How long it took to recover from the study's kill."""
+        return next((each.recovery_seconds for each in self.incidents if each.drill and each.recovery_seconds is not None), None)
+
+    @property
+    def recovery_failed(self) -> bool:
+        """False without a kill, which a restart or a preemption can forestall."""
+        return self.recovery_s is None and any(each.drill for each in self.incidents)
+
+    @property
+    def failure(self) -> str | None:
+        """Why an ended trial is of no use. A shell script may fail after the last step, because the trial's end skips code."""
+        job = self.job
+        is_whole = job.spec.trial is not None and (job.best_step or 0) >= self.first_step + job.spec.trial.steps
+        if job.spec.trial and not job.best_step and job.started_at and job.state is not JobState.FAILED:
+            remedy = "Call `run.restore` and `run.step`, or add KeepStep's callback."
+            return f"{job.name} reported no step{' within timeouts.start_s' * (job.state is JobState.CANCELLED)}. {remedy}"
+        if job.state is JobState.SUCCEEDED or (job.state is JobState.FAILED and is_whole):
+            return None
+        if job.reason == Reason.RUN_TIMEOUT:
+            return f"{job.name} reached the study's time limit at step {job.best_step or 0}. Raise --minutes, or lower --steps."
+        message = mark_source(job.message, job.message_source).rstrip(".")
+        return f"{job.name} ended as {job.state}: {message}. Run `keepstep get {job.id}` for more."
+
+
+@dataclass(frozen=True)
+class Timing:
+    """``step_s``: includes snapshots and evaluation. ``start_s``: from getting its nodes to the end of the first step, without preparing
+    them. ``parts``: of a typical rank. ``communication``, ``data_wait``: shares of a step; None if KeepStep cannot measure them."""
+
+    step_s: float
+    start_s: float
+    end_s: float
+    parts: MeanStep
+    communication: float | None
+    data_wait: float | None
+
+    def seconds_for(self, steps: float) -> float:
+        return self.start_s + max(0.0, steps - 1) * self.step_s + self.end_s
+
+
+class Unusable(Exception):
+    """A trial cannot answer the question. The message says why."""
+
+
+class Needs(Exception):
+    """A study cannot go on until this trial has run."""
+
+    def __init__(self, name: str, spec: JobSpec) -> None:
+        self.name, self.spec = name, spec
+
+
+@dataclass(frozen=True)
+class Trials:
+    """What a study works with. ``planned``: the specs of all trials that it may need, by name. ``spec`` is that of the study."""
+
+    spec: JobSpec
+    planned: Mapping[str, JobSpec]
+    ended: Mapping[str, Trial]
+    cluster: Cluster
+
+    @property
+    def study(self) -> Study:
+        assert self.spec.study is not None
+        return self.spec.study
+
+    def run(self, name: str, **trial: Any) -> Trial:
+        """Return an ended trial. Raises Needs until then. ``trial``: changes to that section of its spec."""
+        if name not in self.ended:
+            raise Needs(name, with_changes(self.planned[name], {"trial": trial}) if trial else self.planned[name])
+        return self.ended[name]
+
+
+def study_name(spec: JobSpec, study: Study) -> str:
+    """Return NAME-KIND, so that the name in ``spec`` still finds the real job."""
+    return member_name(spec, study.kind)
+
+
+def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
+    """Return ``spec`` as a short run under the name NAME-KIND-``name``. ``trial``: more fields of that section. Raises InvalidSpec.
+
+    The trial keeps its number of ranks, survives NaN, need not finish the job's work, and stays out of the job's storage."""
+    snapshots = 1 if trial.get("fingerprints") else spec.checkpoint.snapshot_every_steps
+    checkpoint = CheckpointSection(every_steps=None, snapshot_every_steps=snapshots)
+    plain: dict[str, Any] = {"study": None, "after": (), "max_cost": None, "success": Success(), "outputs": {}, "checkpoint": checkpoint}
+    changes = {
+        "name": member_name(spec, f"{study.kind}-{name}"),
+        "trial": {"steps": study.steps, "seed": study.seed, **trial},
+        "resources": {"min_nodes": None, "spare_nodes": 0},
+        "restart": {"stop_on_nan": False, "max_infrastructure": max(spec.restart.max_infrastructure, RESTARTS)},
+        "restart.max_user_errors": 0 if spec.restart.max_user_errors == "auto" else spec.restart.max_user_errors,
+        "timeouts.run_hours": study.minutes / 60,
+    }
+    return with_changes(spec.model_copy(update=plain), changes)
+
+
+def timing(trial: Trial) -> Timing:
+    """Return the speed of a trial, also if its time ran out or it was stopped at the target. Raises Unusable."""
+    job, times = trial.job, [rank.times for rank in trial.ranks if rank.times and rank.times.steps >= FEWEST_TIMED]
+    was_stopped = job.reason == Reason.RUN_TIMEOUT or job.is_at_target
+    if trial.failure and not (was_stopped and times):
+        raise Unusable(trial.failure)
+    times = [one for one in times if one.communication is not None] or times  # in TensorFlow, only rank 0 measures it
+    if not (steps := [step for step in map(mean_step, times) if step]):
+        raise Unusable(f"{job.name} ended at step {job.best_step}, too early to measure its speed. Let the script train longer.")
+    parts = MeanStep(*(median(getattr(step, name) for step in steps) for name in ("seconds", "data_wait", "communication", "checkpoint")))
+    seconds, attempts = trial.totals.seconds, max(1, job.attempt)
+    return Timing(
+        step_s=median((one.seconds - one.compile) / one.steps for one in times),
+        start_s=(seconds.get(Bucket.STARTUP, 0.0) + seconds.get(Bucket.FIRST_STEP, 0.0)) / attempts,
+        end_s=0.0 if was_stopped else seconds.get(Bucket.ENDING, 0.0) / attempts,
+        parts=parts,
+        communication=None if any(one.communication is None for one in times) else parts.communication / parts.seconds,
+        data_wait=None if any(one.data_wait is None for one in times) else parts.data_wait / parts.seconds,
+    )
+
+
+class Spread(NamedTuple):
+    """The median of repeated trials, and the lowest and highest."""
+
+    value: float
+    low: float
+    high: float
+
+    @classmethod
+    def of(cls, values: Sequence[float]) -> Spread:
+        return cls(median(values), min(values), max(values))
+
+    def times(self, factor: float) -> Spread:
+        return Spread(*(factor * each for each in self))
+
+    def plus(self, amount: float) -> Spread:
+        return Spread(*(amount + each for each in self))
+
+    def in_words(self, text: Callable[[float], str | None]) -> str:
+        """Return "12 s (11 to 14)". The ends name their units only if one differs."""
+        value, low, high = (str(text(each)) for each in self)
+        if len({each.partition(" ")[2] for each in (value, low, high)}) == 1 and value.count(" ") <= 1:
+            low, high = low.partition(" ")[0], high.partition(" ")[0]
+        return value if low == high else f"{value} ({low} to {high})"
+
+
+def known_mean(values: Sequence[float | None]) -> float | None:
+    known = [value for value in values if value is not None]
+    return fmean(known) if known and len(known) == len(values) else None
+
+
+def total_steps(spec: JobSpec, study: Study, first_step: int) -> int | None:
+    """Return the steps of the full run; None if neither the study nor the job gives them."""
+    return study.total_steps or max(0, (spec.success.steps or 0) - first_step) or None
+
+
+def flat(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a row for JSON, in which each spread is three fields: NAME, NAME_low and NAME_high."""
+    ends = {f"{name}_{end}": getattr(one, end) for name, one in row.items() if isinstance(one, Spread) for end in ("low", "high")}
+    return {name: one.value if isinstance(one, Spread) else one for name, one in row.items()} | ends

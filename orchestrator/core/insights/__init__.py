@@ -1,0 +1,1 @@
+"""PURE: explains jobs to their users: bottlenecks, work at risk, warnings and advice."""

@@ -1,0 +1,165 @@
+"""Says what limits the speed of a job, and what to try next, from the recent step times of its ranks. PURE."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from statistics import median, median_low
+
+from keepstep.common.formatting.units import format_duration, format_percent
+from keepstep.frameworks.registry import FRAMEWORKS, BottleneckAdvice
+from keepstep.protocol.report import ENOUGH_STEPS, StepTimes
+from orchestrator.core.model.entities import Attempt
+from orchestrator.core.spec.job_spec import JobSpec
+from workers.contract.messages import RankReport
+
+USE_ALL_GPUS = "Lower resources.gpus_per_node, or give each GPU work: check processes_per_node and the device that each rank uses."
+
+
+class BottleneckKind(StrEnum):
+    DATA = "data"
+    COMMUNICATION = "communication"
+    CHECKPOINT = "checkpoint"
+    SLOW_RANK = "slow_rank"
+    COMPUTE = "compute"
+    UNKNOWN = "unknown"
+
+
+# The share of a step from which a loss is worth acting on. Of those that reach it, the largest is the verdict.
+THRESHOLDS = {
+    BottleneckKind.DATA: 0.10,
+    BottleneckKind.COMMUNICATION: 0.10,
+    BottleneckKind.CHECKPOINT: 0.05,  # well above the 1 % that automatic snapshots aim for
+    BottleneckKind.SLOW_RANK: 0.10,
+}
+
+
+@dataclass(frozen=True)
+class Bottleneck:
+    """``share``: the part of each step that it takes, from 0 to 1. ``rank`` and ``node`` (its name) are set for a slow rank."""
+
+    kind: BottleneckKind
+    message: str
+    next_step: str
+    share: float | None = None
+    rank: int | None = None
+    node: str | None = None
+
+
+@dataclass(frozen=True)
+class MeanStep:
+    """The mean step of a rank in seconds, without evaluation and compilation. Parts that are not measured are 0."""
+
+    seconds: float
+    data_wait: float
+    communication: float
+    checkpoint: float
+
+    @property
+    def own_work(self) -> float:
+        """Loading and computing. All ranks have the same step time, but a slow one has more work of its own."""
+        return max(0.0, self.seconds - self.communication - self.checkpoint)
+
+    @property
+    def compute(self) -> float:
+        return max(0.0, self.own_work - self.data_wait)
+
+
+def mean_step(times: StepTimes | None) -> MeanStep | None:
+    """Return the mean step, or None if no step was measured."""
+    if times is None or times.steps <= 0 or (seconds := times.seconds - times.between_steps - times.compile) <= 0:
+        return None
+    return MeanStep(*((part or 0.0) / times.steps for part in (seconds, times.data_wait, times.communication, times.checkpoint)))
+
+
+def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> Bottleneck:
+    """Return the verdict on the last minutes in which ``attempt`` trained."""
+    ranks = [rank for rank in attempt.ranks if not rank.serves] if attempt else []
+    times = [rank.recent_times for rank in ranks if rank.recent_times and rank.recent_times.steps >= ENOUGH_STEPS]
+    steps = [step for step in map(mean_step, times) if step]
+    if not steps or len(steps) < len(ranks):
+        return _too_few_steps(ranks)
+    seconds = min(step.seconds for step in steps)  # longer ones include the wait for another rank's evaluation
+    sees_waits = all(one.communication is not None for one in times)
+    # Slow data on a few ranks shows as a slow rank, but only if we see the others wait.
+    data_wait = (median_low if sees_waits else max)([step.data_wait for step in steps])
+    losses = [_data(data_wait / seconds, spec), _checkpoint(max(step.checkpoint for step in steps) / seconds, spec)]
+    if sees_waits and len(ranks) > 1:
+        # The rank that arrives last waits only for the network.
+        losses += [_communication(min(step.communication for step in steps) / seconds), _slow_rank(ranks, steps, seconds)]
+    if found := [loss for loss in losses if (loss.share or 0.0) >= THRESHOLDS[loss.kind]]:
+        return max(found, key=lambda loss: loss.share or 0.0)
+    if any(one.data_wait is None for one in times):
+        return _missing("data", advice_for(spec).measure_data)
+    if not sees_waits:
+        return _missing("communication", advice_for(spec).measure_communication)
+    share = min(1.0, median(step.compute for step in steps) / seconds)
+    message = f"Computing takes {format_percent(share)} of each step. Little time is lost to waiting."
+    return Bottleneck(BottleneckKind.COMPUTE, message, _advise_on_size(attempt, spec), share)
+
+
+def _advise_on_size(attempt: Attempt | None, spec: JobSpec) -> str:
+    """Never suggest a larger job to one that may not use the GPUs that it has."""
+    meter = attempt.meter if attempt else None
+    if meter is not None and meter.idle_gpus:
+        return USE_ALL_GPUS
+    if spec.has_gpus_without_rank or (meter is not None and meter.had_idle_gpus):
+        return "Check on the job's page that all its GPUs work."
+    return "`keepstep study scaling` shows whether a larger job would pay off."
+
+
+def _data(share: float, spec: JobSpec) -> Bottleneck:
+    return _loss(BottleneckKind.DATA, "Waiting for data", share, advice_for(spec).faster_data)
+
+
+def _communication(share: float) -> Bottleneck:
+    advice = "Exchange gradients less often: use larger batches, or accumulate gradients under no_sync()."
+    advice += " If batches differ in length, balance them first: ranks that take turns at being late look the same."
+    return _loss(BottleneckKind.COMMUNICATION, "Communication between ranks", share, advice)
+
+
+def _checkpoint(share: float, spec: JobSpec) -> Bottleneck:
+    advice = "Save less often: check checkpoint.every_steps, checkpoint.every_seconds and the script's own saves."
+    if spec.checkpoint.snapshot_every_steps != "auto":
+        advice = "Set checkpoint.snapshot_every_steps to auto, which keeps snapshots near 1 %."
+    return _loss(BottleneckKind.CHECKPOINT, "Saving the training state", share, advice)
+
+
+def _loss(kind: BottleneckKind, subject: str, share: float, advice: str) -> Bottleneck:
+    share = min(1.0, share)
+    return Bottleneck(kind, f"{subject} takes {format_percent(share)} of each step.", advice, share)
+
+
+def _slow_rank(ranks: Sequence[RankReport], steps: Sequence[MeanStep], seconds: float) -> Bottleneck:
+    rank, slow = max(zip(ranks, steps, strict=True), key=lambda pair: pair[1].own_work)
+    others = [step for step in steps if step is not slow]
+    usual = median_low(step.own_work for step in others)
+    # A barrier in the script looks like work. So the others must also be seen to wait.
+    late = min(slow.own_work - usual, median(step.communication for step in others) - slow.communication)
+    share, node = min(1.0, late / seconds), rank.place.label
+    message = (
+        f"Rank {rank.rank} on node {node} needs {format_duration(slow.own_work)} per step, and a typical rank {format_duration(usual)}. "
+    )
+    message += f"Waiting for it takes {format_percent(share)} of each step."
+    advice = f"Unless your script gives this rank more work, check its node: `keepstep node get {node}`."
+    if slow.data_wait - median_low(step.data_wait for step in others) > late / 2:
+        advice = f"This rank waits longer for data. Check the disk and the free CPUs of node {node}."
+    return Bottleneck(BottleneckKind.SLOW_RANK, message, advice, share, rank.rank, node)
+
+
+def _too_few_steps(ranks: Sequence[RankReport]) -> Bottleneck:
+    if not ranks:
+        return Bottleneck(BottleneckKind.UNKNOWN, "No rank has started, so there are no step times.", "")
+    if not any(rank.step or rank.recent_times for rank in ranks):
+        return Bottleneck(BottleneckKind.UNKNOWN, "The script has reported no steps.", "Make sure that it calls run.step() in each step.")
+    return Bottleneck(BottleneckKind.UNKNOWN, "Too few steps were measured.", "")
+
+
+def _missing(signal: str, advice: str) -> Bottleneck:
+    message = f"KeepStep cannot see how long this script waits for {signal}. Nothing else stands out."
+    return Bottleneck(BottleneckKind.UNKNOWN, message, advice)
+
+
+def advice_for(spec: JobSpec) -> BottleneckAdvice:
+    return FRAMEWORKS[spec.framework].advice

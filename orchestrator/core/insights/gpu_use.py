@@ -1,0 +1,133 @@
+"""Says which job holds which GPU, which GPUs stay idle, and which samples of their use are kept. PURE.
+
+Invariant: only a measurement makes a GPU idle. One without a reading, or whose job is in doubt, is not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
+from typing import NamedTuple
+
+from keepstep.reasons import EventReason
+from orchestrator.core.insights.bottleneck import USE_ALL_GPUS
+from orchestrator.core.model.entities import Attempt, Event, IdleGpus, Node, World
+from orchestrator.core.model.resources import counted
+from orchestrator.core.model.states import AttemptState, JobState
+from workers.contract.health import GpuUsage, Usage
+
+IDLE_PERCENT = 1.0  # drivers report whole percents
+IDLE_AFTER_S = 180.0
+NAMED_GPUS = 4  # in a warning
+SAMPLE_S = 15.0
+SLOTS_PER_LEVEL = 24
+TOP_LEVEL = 16  # reaches back 273 days
+
+
+class HeldGpu(NamedTuple):
+    job_id: str
+    node_id: str
+    number: int
+
+
+class PercentRange(NamedTuple):
+    """The mean, lowest and highest value of several GPUs."""
+
+    mean: float
+    low: float
+    high: float
+
+
+@dataclass(frozen=True)
+class GpuSample:
+    """The GPUs of a job or node at the Unix time ``at``. None: no GPU reported that value."""
+
+    at: float
+    busy: PercentRange | None
+    memory: PercentRange | None
+
+
+def assign_jobs(usage: Mapping[str, Usage], world: World) -> dict[str, Usage]:
+    """Return ``usage``, which is by node id, with the job of each GPU on which ranks run."""
+    nodes = {node.id: node for node in world.nodes or ()}
+    owners: dict[tuple[str, int], str] = {}
+    for attempt in world.attempts.values():
+        if attempt.state is not AttemptState.ACTIVE or not attempt.gpus_per_node:
+            continue
+        held = {place.node_id for place in attempt.nodes}
+        for rank in attempt.ranks:
+            if rank.local_rank == 0 and rank.node_id in held and rank.node_id in usage and rank.node_id in nodes:
+                gpus = _select_gpus(usage[rank.node_id].gpus, nodes[rank.node_id], attempt.gpus_per_node, rank.node_gpus)
+                owners |= {(rank.node_id, gpu.index): attempt.job_id for gpu in gpus}
+    return {
+        node_id: replace(sample, gpus=tuple(replace(gpu, job_id=owners.get((node_id, gpu.index))) for gpu in sample.gpus))
+        for node_id, sample in usage.items()
+    }
+
+
+def _select_gpus(seen: Sequence[GpuUsage], node: Node, count: int, names: Sequence[str]) -> Sequence[GpuUsage]:
+    """Return the GPUs of a job that holds ``count`` of them. ``names``: numbers, UUIDs or the starts of UUIDs."""
+    if count == node.gpus == len(seen):
+        return seen
+    uuids = tuple(name for name in names if name.startswith("GPU-"))
+    numbers = names if len(seen) >= node.gpus else ()  # the driver may renumber the others when a GPU disappears
+    return [gpu for gpu in seen if str(gpu.index) in numbers or (gpu.uuid or "").startswith(uuids)][:count]
+
+
+def track_unused(since: Mapping[HeldGpu, float], usage: Mapping[str, Usage], world: World, now: float) -> dict[HeldGpu, float]:
+    """Return since when each unused GPU of a running job has been unused. ``since``: the last result. ``usage``: from ``assign_jobs``."""
+    running = {job.id for job in world.jobs if job.state is JobState.RUNNING}
+    unused = (
+        HeldGpu(gpu.job_id, node_id, gpu.index)
+        for node_id, sample in usage.items()
+        for gpu in sample.gpus
+        if gpu.job_id in running and gpu.busy_percent is not None and gpu.busy_percent < IDLE_PERCENT
+    )
+    return {gpu: since.get(gpu, now) for gpu in unused}
+
+
+def find_idle(since: Mapping[HeldGpu, float], now: float) -> dict[str, IdleGpus]:
+    """Return the GPUs that have been unused for ``IDLE_AFTER_S``, by job id."""
+    idle: dict[str, IdleGpus] = {}
+    for gpu, at in since.items():
+        if now - at >= IDLE_AFTER_S:
+            idle.setdefault(gpu.job_id, {}).setdefault(gpu.node_id, []).append(gpu.number)
+    return idle
+
+
+def warn_of_idle_gpus(attempt: Attempt, idle: IdleGpus, now: float) -> Event:
+    names = [f"GPU {number} of {place.label}" for place in attempt.nodes for number in idle.get(place.node_id, ())]
+    listed = ", ".join(names[:NAMED_GPUS])
+    if len(names) > NAMED_GPUS:
+        listed += " and others"
+    text = f"the job paid for {counted(len(names), 'GPU')} that did no work for {IDLE_AFTER_S / 60:g} min: {listed}. {USE_ALL_GPUS}"
+    return Event(attempt.job_id, now, str(EventReason.GPU_IDLE), text.removesuffix("."), attempt=attempt.number)
+
+
+def summarize_gpus(gpus: Sequence[GpuUsage], at: float) -> GpuSample:
+    return GpuSample(at, _summarize(gpu.busy_percent for gpu in gpus), _summarize(gpu.memory_percent for gpu in gpus))
+
+
+def _summarize(readings: Iterable[float | None]) -> PercentRange | None:
+    percents = [reading for reading in readings if reading is not None and 0 <= reading <= 100]
+    return PercentRange(round(fmean(percents), 1), min(percents), max(percents)) if percents else None
+
+
+def history_slot(at: float) -> int:
+    """Return the slot that the sample of a Unix time overwrites. So a history stays bounded without being read or pruned.
+
+    This is the Tower of Hanoi rotation of backups: every second sample goes to a ring of level 0, every fourth to one of level 1, and so
+    on. Samples of age A are then at most A / SLOTS_PER_LEVEL apart."""
+    tick = int(at // SAMPLE_S)
+    level = 0
+    while level < TOP_LEVEL and tick % 2 == 0:
+        tick //= 2
+        level += 1
+    turn = tick if level == TOP_LEVEL else tick // 2
+    return level * SLOTS_PER_LEVEL + turn % SLOTS_PER_LEVEL
+
+
+def is_gap(earlier: float, later: float, newest: float) -> bool:
+    """Return whether two neighbors in a history are further apart than its rotation explains. All are Unix times."""
+    return later - earlier > 3 * max(SAMPLE_S, (newest - earlier) / SLOTS_PER_LEVEL)

@@ -1,0 +1,128 @@
+"""Builds the spec with which a coordinator starts, from a job and its placement. PURE."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import TypeVar
+
+from keepstep.client.transfer.upload_manifest import SCHEME
+from keepstep.frameworks.trials import Trial
+from orchestrator.core.actions import CreateGroup
+from orchestrator.core.model.entities import Attempt, Chain, Job
+from orchestrator.core.spec.inputs import JobOutput
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.spec.sections import Section
+from workers.contract.group_spec import (
+    CheckpointPolicy,
+    GroupSpec,
+    InputSpec,
+    Resources,
+    RestartPolicy,
+    ResumePolicy,
+    RuntimeSpec,
+    Success,
+    Timeouts,
+)
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Roots:
+    """Folders of jobs and bundles, as absolute paths or URLs without a trailing slash."""
+
+    jobs: str
+    bundles: str
+
+    @property
+    def uploads(self) -> str:
+        return f"{self.bundles.rpartition('/')[0]}/uploads"
+
+    def folder_of(self, job: Job) -> str:
+        return storage_url(job.id, job.spec, self)
+
+
+def roots(storage: str) -> Roots:
+    """Return the folders below the storage setting."""
+    base = storage.rstrip("/")
+    return Roots(jobs=f"{base}/jobs", bundles=f"{base}/bundles")
+
+
+def storage_url(job_id: str, spec: JobSpec, roots: Roots) -> str:
+    """Return the job's own folder."""
+    return f"{(spec.checkpoint.storage or roots.jobs).rstrip('/')}/{job_id}"
+
+
+def bundle_url(sha256: str, roots: Roots) -> str:
+    return f"{roots.bundles}/{sha256}.zip"
+
+
+def creation(job: Job, attempt: Attempt, roots: Roots) -> CreateGroup:
+    """Return the action that creates the group of ``attempt``, the newest one of ``job``."""
+    return CreateGroup(group_spec(job, attempt, roots), tuple(job.spec.secrets))
+
+
+def group_spec(job: Job, attempt: Attempt, roots: Roots) -> GroupSpec:
+    """Return the spec for ``attempt``, the newest one of ``job``. It stays the same while the attempt is PLANNED."""
+    spec = job.spec
+    resources = _section(Resources, spec.resources)
+    if spec.one_process and resources.devices_per_node is None:
+        resources = replace(resources, devices_per_node=resources.gpus_per_node or None)
+    first_step = job.origin.step if job.origin else 0
+    resume = None if spec.restart.resume is None else _section(ResumePolicy, spec.restart.resume)
+    return GroupSpec(
+        job_id=job.id,
+        project=job.project,
+        attempt=attempt.number,
+        framework=spec.framework,
+        strategy=spec.strategy,
+        command=spec.command,
+        env=dict(spec.env),
+        nodes=attempt.nodes,
+        resources=resources,
+        bundle_url=None if spec.bundle is None else bundle_url(spec.bundle, roots),
+        storage_url=storage_url(job.id, spec, roots),
+        owns_folder=job.started_at is not None or job.checkpoint_step is not None,
+        names_storage=spec.checkpoint.storage is not None,
+        checkpoint=_section(CheckpointPolicy, spec.checkpoint),
+        restart=replace(_section(RestartPolicy, spec.restart), resume=resume),
+        timeouts=_section(Timeouts, spec.timeouts),
+        success=_section(Success, spec.success),
+        outputs=dict(spec.outputs),
+        trial=_trial(spec, first_step),
+        stop_at=job.stop_at,
+        revision=job.turn.revision,
+        first_generation=attempt.first_generation,
+        prior_failures=job.failures,
+        prior_best_step=job.best_step,
+        prior_counted_step=job.pace.counted_step,
+        prior_protection=job.protection if job.protection.is_known else None,
+        prior_longest_pause=job.longest_pause,
+        committed_step=job.stored_step or 0,
+        origin=job.origin,
+        follows_failure=bool(job.open_incidents),
+        inherits=(job.turn.kept.attempt, job.turn.kept.generation) if job.turn.kept else None,
+        roles=spec.roles.by_rank if spec.roles else (),
+        runtime=None if spec.runtime is None else _section(RuntimeSpec, spec.runtime),
+        inputs=tuple(_input(name, source, job.chain, roots) for name, source in spec.inputs.items()),
+    )
+
+
+def _input(name: str, source: str | JobOutput, chain: Chain, roots: Roots) -> InputSpec:
+    if isinstance(source, JobOutput):
+        producer = chain.winners.get(source.job, source.job)
+        return InputSpec(name, f"{(source.storage or roots.jobs).rstrip('/')}/{producer}/outputs/{source.output}", "output")
+    if source.startswith(SCHEME):
+        return InputSpec(name, f"{roots.uploads}/{source.removeprefix(SCHEME)}", "upload")
+    return InputSpec(name, source)
+
+
+def _trial(spec: JobSpec, first_step: int) -> Trial | None:
+    if (trial := spec.trial) is None:
+        return None
+    return Trial(first_step + trial.steps, trial.seed, trial.fp32, trial.fingerprints, tuple(first_step + steps for steps in trial.pauses))
+
+
+def _section(kind: type[T], given: Section) -> T:
+    """Copy the fields that a coordinator needs, by name."""
+    return kind(**{name: getattr(given, name) for name in kind.__dataclass_fields__})  # type: ignore[attr-defined]

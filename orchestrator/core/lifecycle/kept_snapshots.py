@@ -1,0 +1,96 @@
+"""Decides how long nodes keep the snapshots of a lost attempt. PURE. ``snapshot_affinity`` brings the job back to them.
+
+Invariant: they stay until the job has trained again, has ended, or has left them unused for KEEP_S. If a removal then fails or misses a
+node, the search for orphans repeats it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from keepstep.reasons import EventReason, Reason
+from orchestrator.core.actions import JobStep, RemoveGroup
+from orchestrator.core.lifecycle.inactive_jobs import continues_from
+from orchestrator.core.model.claims import SnapshotSite
+from orchestrator.core.model.entities import Attempt, Event, Job, Node, NodeState
+from orchestrator.core.model.states import AttemptState, Desired
+from orchestrator.core.nodes.former_names import update_names
+from workers.contract.messages import Outcome
+
+KEEP_S = 24 * 3600.0
+UNSEEN_ENDS = (Reason.GROUP_LOST, Reason.NODE_LOST)  # the ranks may have trained on after their last report
+
+
+def tend_snapshots(step: JobStep, nodes: Sequence[Node] | None, now: float) -> JobStep:
+    """Add to a decision where the job's snapshots are, and whether they stay."""
+    job, attempt, before = step.job, step.attempt, step.job.turn.site
+    if attempt is None:
+        return step
+    site = _next_site(job, attempt, now)
+    if site and attempt.state is AttemptState.REMOVING and any(node.outdated for node in nodes or ()):
+        site = None  # an older KeepStep cannot keep snapshots
+    if site and site.is_kept and attempt.state is AttemptState.ENDED and nodes is not None:
+        site = _while_waiting(replace(site, nodes=update_names(site.nodes, nodes)), nodes, now)
+        if site is None:
+            job = replace(job, turn=replace(job.turn, site=None))
+            text = f"the job has not run for {KEEP_S / 3600:g} h, so KeepStep freed its snapshots for other jobs; {continues_from(job)}"
+            step = replace(step, events=(*step.events, Event(job.id, now, EventReason.STATE_UNUSABLE, text, attempt=attempt.number)))
+    if site != before:
+        step = replace(step, job=replace(job, turn=replace(job.turn, site=site)), changed=True)
+    if site and site.is_kept:
+        return replace(step, actions=tuple(spare_snapshots(a, step.job) if isinstance(a, RemoveGroup) else a for a in step.actions))
+    if before and before.is_kept:
+        last = attempt.number if attempt.state is AttemptState.ENDED else attempt.number - 1
+        ended = sorted({before.attempt, last}) if before.attempt <= last else []  # those between have passed their snapshots on
+        return replace(step, actions=(*step.actions, *(RemoveGroup(job.id, number) for number in ended)))
+    return step
+
+
+def spare_snapshots(removal: RemoveGroup, job: Job | None) -> RemoveGroup:
+    """Make a removal leave the snapshots that the job may still need."""
+    if job is None or job.turn.kept is None:
+        return removal
+    return replace(removal, keep_snapshots=job.turn.kept.attempt <= removal.attempt <= job.attempt)
+
+
+def _next_site(job: Job, attempt: Attempt, now: float) -> SnapshotSite | None:
+    site = job.turn.site
+    if attempt.state is AttemptState.ACTIVE:
+        return _training_site(attempt, site) or site
+    if attempt.state is AttemptState.ENDED:
+        return None if job.state.final else site
+    if attempt.state is not AttemptState.REMOVING or site is None:
+        return site
+    is_over = job.desired is Desired.CANCEL or attempt.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)
+    if is_over or attempt.reason == Reason.NO_ROOM_FOR_CHECKPOINT:  # older snapshots would keep taking that room
+        return None
+    if site.is_kept or _is_lost_unsaved(job, attempt):
+        return replace(site, waits_since=site.waits_since or now, ready_nodes=0)
+    return None
+
+
+def _training_site(attempt: Attempt, known: SnapshotSite | None) -> SnapshotSite | None:
+    """Return the site of a new generation, once all its ranks have restored and made a step."""
+    if known and (known.attempt, known.generation) == (attempt.number, attempt.generation):
+        return None
+    ranks = sorted(attempt.ranks, key=lambda rank: rank.rank)
+    if not ranks or not all(r.generation == attempt.generation and (r.serves or (r.restored_at and r.first_step_at)) for r in ranks):
+        return None
+    names = {place.index: place.name for place in attempt.nodes}
+    lineup = dict.fromkeys(rank.node_index for rank in ranks)
+    return SnapshotSite(attempt.number, attempt.generation, tuple(names.get(index, "") for index in lineup))
+
+
+def _is_lost_unsaved(job: Job, attempt: Attempt) -> bool:
+    is_ahead = (job.best_step or 0) > (job.stored_step or 0)
+    return attempt.outcome is None or (attempt.outcome is Outcome.LOST and (is_ahead or attempt.reason in UNSEEN_ENDS))
+
+
+def _while_waiting(site: SnapshotSite, nodes: Sequence[Node], now: float) -> SnapshotSite | None:
+    """Begin the wait again while the cluster is coming back. Return None if the snapshots have expired."""
+    ready = [node.name for node in nodes if node.state is NodeState.READY]
+    if len(ready) > site.ready_nodes:
+        return replace(site, waits_since=now, ready_nodes=len(ready))
+    is_in_the_way = not set(site.nodes).isdisjoint(ready)
+    return None if is_in_the_way and now - (site.waits_since or now) > KEEP_S else site

@@ -1,0 +1,63 @@
+"""Learns from a coordinator's reports whether a job can make room for others, and what that costs. PURE."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.reasons import WARNINGS, Affects, Reason
+from orchestrator.core.model.claims import Turn
+from orchestrator.core.model.entities import Attempt, Job
+from workers.contract.messages import GroupPhase, GroupReport
+
+REFUSED_S = 1800.0  # a job that could not save is left alone for this long
+HELD_REFUSED_S = 60.0  # or for this long if it has a hold
+EXCUSED_S = 2 * 3600.0  # then it is preempted anyway, because a job can fake an outage of its storage
+BREAK_S = 2 * REFUSED_S  # without such trouble, before that time starts again
+
+
+def asks_again_at(turn: Turn) -> float:
+    """Return when KeepStep may next ask a job to save and leave its nodes, in Unix seconds."""
+    return (turn.stays_until or 0.0) - (0.0 if turn.held_since is None else REFUSED_S - HELD_REFUSED_S)
+
+
+def cannot_save(job: Job, now: float) -> bool:
+    """Return whether the job waits for its storage, or has recently failed to make room."""
+    return job.reason == Reason.STORAGE_UNAVAILABLE or (job.turn.stays_until or 0.0) > now
+
+
+def has_overstayed(job: Job, now: float) -> bool:
+    """Return whether the job has to make room although it cannot save."""
+    if job.turn.unable_to_save is None or not cannot_save(job, now):
+        return False
+    first, last = job.turn.unable_to_save
+    return (now if job.reason == Reason.STORAGE_UNAVAILABLE else last) - first > EXCUSED_S
+
+
+def _track_inability(job: Job, report: GroupReport, now: float) -> tuple[float, float] | None:
+    """A checkpoint in between does not end it, because a job could let only the final one fail."""
+    known, has_waited = job.turn.unable_to_save, job.reason == Reason.STORAGE_UNAVAILABLE
+    if not (has_waited or report.waits_for_storage or (report.nodes and report.nodes.refusal)):
+        return known
+    return (known[0] if known and (has_waited or now - known[1] < BREAK_S) else now), now
+
+
+def next_turn(job: Job, attempt: Attempt, report: GroupReport, now: float) -> Turn:
+    """Return the job's ``turn`` after a report. Job and attempt know that report already."""
+    turn = replace(job.turn, unable_to_save=_track_inability(job, report, now))
+    if any(WARNINGS.get(event.reason) is Affects.EVERY_RESUME for event in report.events):
+        turn = replace(turn, can_resume=False)
+    if report.checkpoints:
+        turn = replace(turn, save_s=report.checkpoints[-1].write_seconds)
+    if report.nodes is not None and report.nodes.refusal and asks_again_at(turn) < now:
+        turn = replace(turn, stays_until=now + REFUSED_S)
+    ranks = [rank for rank in attempt.ranks if not rank.serves and rank.generation == report.generation]
+    if report.phase is not GroupPhase.RUNNING or not ranks:
+        return turn
+    if turn.can_resume is None and job.checkpoint_step is not None and all(rank.restored_at for rank in ranks):
+        turn = replace(turn, can_resume=True)
+    turn = replace(turn, elastic=all(rank.elastic for rank in ranks))
+    lineup = len(nodes := tuple(dict.fromkeys(rank.node_index for rank in ranks))), hash(nodes)
+    if turn.trains_since is not None and (lineup == turn.lineup or lineup[0] < turn.lineup[0]):
+        return replace(turn, lineup=lineup)  # neither a restart in place nor shrinking renews the minimum run
+    restore_s = max((rank.first_step_at - rank.started_at for rank in ranks if rank.first_step_at and rank.started_at), default=0.0)
+    return replace(turn, trains_since=now, lineup=lineup, restore_s=max(0.0, restore_s))

@@ -1,0 +1,200 @@
+"""The one place where the server validates what a group sends. PURE.
+
+Agents and coordinators run as the job's user, and pass on what its ranks write. So a report counts only as far as it fits its declared
+types and limits, gives the reasons of a group, and names its own job, nodes and folder. The rest is left out, and the job gets an event.
+``ledger.booking`` compares the timesheet with the server's clock.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import PurePosixPath
+from typing import Any, TypeVar
+
+from keepstep.protocol.notes import NOTE_REASONS
+from keepstep.protocol.sanitizing import sanitize
+from keepstep.reasons import EventReason, Reason
+from orchestrator.core.lifecycle.lost_attempts import REQUEUED
+from orchestrator.core.model.entities import Attempt, GroupView, Job, Presence
+from workers.contract.messages import CheckpointRecord, GroupEvent, GroupPhase, GroupReport, Incident, NodeReport, Outcome, RankReport
+from workers.policy.model.causes import Cause
+
+T = TypeVar("T")
+Views = dict[tuple[str, int], GroupView]
+
+# A new reason that an agent or a coordinator gives must be added to one of these.
+EVENT_REASONS = NOTE_REASONS | {
+    EventReason.PACKAGE_CONFLICT, EventReason.FOLDERS_CLEANED, EventReason.SPEC_CHANGED,
+    EventReason.CHECKPOINT_COMMITTED, EventReason.CHECKPOINT_FAILED, EventReason.CHECKPOINT_UNVERIFIED, EventReason.COMPONENT_RESTARTED,
+    EventReason.CURVE_JUMPED, EventReason.ENDING, EventReason.FAILURE, EventReason.FINISHED_WITHOUT_PROGRESS, EventReason.LONG_PAUSE,
+    EventReason.MEMORY_NOT_LIMITED, EventReason.NODES_CHANGED, EventReason.NODES_CHANGING, EventReason.RECOVERED, EventReason.RESTORING,
+    EventReason.RESTORE_TESTED, EventReason.RETENTION_FAILED, EventReason.STATE_UNUSABLE,
+    EventReason.FILES_KEPT, EventReason.STARTED_OVER, Reason.NON_FINITE, Reason.STORAGE_UNAVAILABLE,
+    EventReason.RESUME_DIFFERS, EventReason.RESUME_UNVERIFIED, EventReason.RESUME_VERIFIED,
+    EventReason.DIVERGED, EventReason.REPLICAS_DIFFER,
+}  # fmt: skip
+OUTCOME_REASONS = frozenset({
+    Reason.AT_RUNG, Reason.BUDGET_SPENT, Reason.CANNOT_START, Reason.COMPLETED, Reason.INCOMPLETE, Reason.NODE_LOST, Reason.NON_FINITE,
+    Reason.NO_PROGRESS, Reason.NO_ROOM_FOR_CHECKPOINT, Reason.NO_VALID_CHECKPOINT, Reason.PREEMPTED, Reason.PROCESSES_STUCK,
+    Reason.START_TIMEOUT, Reason.STOPPED, Reason.STORAGE_REFUSED, Reason.STORAGE_UNAVAILABLE, Reason.TOO_FEW_NODES,
+    Reason.UNSUITED_CHECKPOINT, Reason.USER_ERROR, Reason.PROTECTION_TOO_LOW, Reason.INTERNAL_ERROR,
+})  # fmt: skip
+_CAUSES = frozenset(Cause)
+
+CLOCK_SKEW_S = 86_400.0  # the clocks of the server and a node disagree by less
+EVENT_BURST, EVENT_RATE = 2_000_000, 2_000  # characters that the events of an attempt may take: at once, and for each second of its age
+MAX_STACKS = 1_000_000  # characters in one incident
+_CHECKPOINT_PATH = r"(/checkpoints)?/\w[\w.-]{0,200}"
+
+
+def validate_views(
+    views: Views, jobs: Sequence[Job], attempts: Mapping[str, Attempt], folder_of: Callable[[Job], str], now: float
+) -> Views:
+    """Return the views with only the valid parts of their reports. ``folder_of`` returns the URL of a job's folder."""
+    by_id = {job.id: job for job in jobs}
+    valid = dict(views)
+    for key, view in views.items():
+        if view.presence is Presence.PRESENT:
+            job = by_id[key[0]]
+            valid[key] = _ReportValidator(job, attempts[job.id], folder_of(job), now).validate(view)
+    return valid
+
+
+def refuse_report(view: GroupView, problem: str) -> GroupView:
+    """Treat a group as silent. The server can still end it, and bills it by its own clock."""
+    if view.presence is not Presence.PRESENT:
+        return view
+    return replace(view, presence=Presence.SILENT, report=None, problem=f"its report is invalid: {problem}", invalid=problem)
+
+
+def validate_answer(kind: Any, answer: object) -> Any:
+    """Return a group's answer to a user's request as a ``kind``. Raises ValueError if any part of it is invalid."""
+    valid, problems = sanitize(kind, answer, "the job's answer")
+    if problems:
+        raise ValueError(problems[0])
+    return valid
+
+
+class _ReportValidator:
+    def __init__(self, job: Job, attempt: Attempt, folder: str, now: float) -> None:
+        self._job, self._attempt, self._now = job, attempt, now
+        self._folder = _normalize_url(folder)
+        self._places = {place.index: place for place in (*attempt.intake.released, *attempt.nodes)}
+        self._roles = {None, *(job.spec.roles.by_rank if job.spec.roles else ())}
+        self._problems: list[str] = []
+
+    def validate(self, view: GroupView) -> GroupView:
+        try:
+            report, self._problems = sanitize(GroupReport, self._skip_history(view.report), "report")
+        except ValueError as error:
+            return refuse_report(view, str(error))
+        if (report.job_id, report.attempt) != (self._job.id, self._attempt.number):
+            return refuse_report(view, "it names another job or attempt")
+        if report.outcome is not None and not _is_allowed_reason(report.reason, report.outcome):
+            self._problems.append("its outcome has a reason that only the server may give")
+            report = replace(report, reason=Reason.USER_ERROR)  # the group has ended in any case
+        report = self._drop_invalid_parts(report)
+        return replace(view, report=report, invalid=next(iter(self._problems), None))
+
+    def _skip_history(self, report: object) -> object:
+        """Each report repeats hundreds of saved records. Validating them again would take most of a pass."""
+        if not isinstance(report, GroupReport):
+            return report
+        news = {
+            "checkpoints": _skip_saved(report.checkpoints, "committed_at", self._attempt.checkpoints_seen),
+            "checks": _skip_saved(report.checks, "at", self._attempt.checks_seen),
+        }
+        if self._job.turn.can_resume is not None:  # it depends on all warnings, also those that release 0.1 has saved
+            news["events"] = _skip_saved(report.events, "seq", self._attempt.events_seen)
+        return vars(report) | news
+
+    def _drop_invalid_parts(self, report: GroupReport) -> GroupReport:
+        if report.nodes is not None and not self._fits_spec(report.nodes, report.phase):
+            self._problems.append("its number of nodes does not fit the job's resources")
+            report = replace(report, nodes=None)
+        if report.nodes is not None and report.nodes.copy_bytes and len(report.nodes.lineup or ()) != 1:
+            report = replace(report, nodes=replace(report.nodes, copy_bytes=0))  # ``copy_holders`` limits the size of the others
+        if (first := report.first_restore) and (first.step < 0 or (first.newest_step is not None and first.newest_step < first.step)):
+            self._problems.append("its first restore has impossible steps")
+            report = replace(report, first_restore=None)
+        ranks = self._keep(report.ranks, self._is_own_rank, "a rank or its node is not part of the attempt")
+        return replace(
+            report,
+            ranks=tuple({rank.rank: rank for rank in ranks}.values()),
+            events=self._validate_events(report.events),
+            incidents=self._keep(report.incidents, self._is_valid_incident, "an incident is too large, or not one of this attempt"),
+            checkpoints=self._keep(report.checkpoints, self._is_own_checkpoint, "a checkpoint is not in the job's folder"),
+            started_at=report.started_at and self._correct_time(report.started_at),
+            ended_at=report.ended_at and self._correct_time(report.ended_at),
+        )
+
+    def _keep(self, items: tuple[T, ...], is_valid: Callable[[T], bool], problem: str) -> tuple[T, ...]:
+        valid = tuple(filter(is_valid, items))
+        if len(valid) < len(items):
+            self._problems.append(problem)
+        return valid
+
+    def _validate_events(self, events: tuple[GroupEvent, ...]) -> tuple[GroupEvent, ...]:
+        age_s = max(0.0, self._now - self._attempt.created_at)
+        if self._attempt.intake.event_size > EVENT_BURST + EVENT_RATE * age_s:
+            self._problems.append(f"its events take more than {EVENT_RATE} characters per second")
+            return ()
+        allowed = self._keep(events, lambda event: event.reason in EVENT_REASONS, "an event has a reason that only the server may give")
+        return tuple(
+            event if event.seq <= self._attempt.events_seen else replace(event, at=self._correct_time(event.at)) for event in allowed
+        )
+
+    def _correct_time(self, at: float) -> float:
+        """Replace an absurd time with the server's. Run limits, retention and the order of the feed depend on such times."""
+        if self._job.created_at - CLOCK_SKEW_S <= at <= self._now + CLOCK_SKEW_S:
+            return at
+        self._problems.append("one of its times is off by more than a day")
+        return self._now
+
+    def _fits_spec(self, nodes: NodeReport, phase: GroupPhase) -> bool:
+        """Even a lost node is held until another one replaces it, or the job shrinks. Training needs nodes that are not lost."""
+        resources = self._job.spec.resources
+        held = nodes.held - nodes.gone if phase is GroupPhase.RUNNING else nodes.held
+        holds_enough = len(held & self._places.keys()) >= (resources.min_nodes or resources.nodes)
+        return holds_enough and 0 <= nodes.missing <= nodes.wanted <= resources.nodes + resources.spare_nodes
+
+    def _is_own_rank(self, rank: RankReport) -> bool:
+        is_in_spec = 0 <= rank.rank < self._job.spec.resources.world_size and rank.role in self._roles
+        return is_in_spec and self._places.get(rank.node_index) == rank.place
+
+    def _is_valid_incident(self, incident: Incident) -> bool:
+        return (
+            (incident.job_id, incident.attempt) == (self._job.id, self._attempt.number)
+            and incident.cause in _CAUSES  # every user sees it in the node's events and in /metrics
+            and sum(map(len, incident.stacks.values())) <= MAX_STACKS
+            and self._is_own_node(incident.blamed_node, incident.blamed_node_name)
+        )
+
+    def _is_own_node(self, node_id: str | None, name: str | None) -> bool:
+        return any(node_id in (None, place.node_id) and name in (None, place.name, place.label) for place in self._places.values())
+
+    def _is_own_checkpoint(self, record: CheckpointRecord) -> bool:
+        path = record.url[len(self._folder) :]
+        return record.job_id == self._job.id and record.url.startswith(self._folder) and re.fullmatch(_CHECKPOINT_PATH, path) is not None
+
+
+def _is_allowed_reason(reason: str, outcome: Outcome) -> bool:
+    """Ranks can choose the reason of a final outcome, with a file in the job's folder."""
+    return reason in OUTCOME_REASONS and (outcome is Outcome.STOPPED or reason not in REQUEUED)
+
+
+def _skip_saved(records: object, field: str, saved: float | None) -> object:
+    """Return unvalidated ``records`` from the newest saved one on, whose ``field`` has the value ``saved``."""
+    if saved is not None and isinstance(records, tuple):
+        for index in reversed(range(len(records))):
+            if getattr(records[index], field, None) == saved:
+                return records[index:]
+    return records
+
+
+def _normalize_url(url: str) -> str:
+    """Spell the URL of a folder as ``open_folder`` does."""
+    url = url.removeprefix("file://").removeprefix("local://")
+    return url if "://" in url else str(PurePosixPath(url))

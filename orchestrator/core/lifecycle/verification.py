@@ -1,0 +1,81 @@
+"""Adds the verification of a resume to its incidents, and pauses a job whose resume differs. PURE.
+
+Invariant: a recovered incident has a verification at the latest when the attempt that closed it has ended.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from keepstep.protocol.report import Source
+from keepstep.protocol.verification import Verification
+from orchestrator.core.lifecycle.decision import JobDecision
+from orchestrator.core.model.states import Desired
+from workers.contract.messages import FollowUp, GroupReport, Incident, Outcome, ResumeResult
+from workers.policy.model.group import KEPT_INCIDENTS
+
+WHY_PAUSED = "a repeated step had another result, and restart.verification is `pause`"
+
+
+def record_incidents(d: JobDecision, report: GroupReport, changed: Iterable[Incident]) -> None:
+    """Save the ``changed`` incidents, and those whose verdict has arrived after they closed."""
+    reported = {incident.key: incident for incident in report.incidents}
+    waited = [reported.get(incident.key, incident) for incident in d.attempt.intake.awaiting_verdict]
+    incidents = {incident.key: _add_verdict(incident, report) for incident in (*waited, *changed)}
+    d.record(incidents=tuple(incidents.values()))
+    waiting = tuple(filter(_awaits_verdict, incidents.values()))[-KEPT_INCIDENTS:]
+    d.learn_attempt(intake=replace(d.attempt.intake, awaiting_verdict=waiting))
+
+
+def give_up_verdicts(d: JobDecision) -> None:
+    """Complete the incidents that still wait for an attempt that has ended."""
+    detail = "The attempt ended before a repeated step was compared"
+    d.record(incidents=tuple(mark_unverified(incident, detail) for incident in d.attempt.intake.awaiting_verdict))
+    d.learn_attempt(intake=replace(d.attempt.intake, awaiting_verdict=()))
+
+
+def pause_if_differs(d: JobDecision, report: GroupReport) -> None:
+    """Suspend the job as its user would, if its spec asks for that."""
+    job = d.job
+    if job.spec.restart.verification != "pause" or job.spec.trial or job.desired is not Desired.RUN:
+        return
+    if job.paused_attempt == report.attempt or report.outcome in (Outcome.SUCCEEDED, Outcome.FAILED):
+        return
+    generations = {resume.generation for resume in report.resumes if resume.verification is Verification.DIFFERS}
+    if job.paused_attempt == report.attempt - 1:
+        generations.discard(d.attempt.first_generation)  # the user asked for this resume, and knew that it may differ
+    if generations:
+        d.learn(desired=Desired.SUSPEND, paused_attempt=report.attempt)
+
+
+def _awaits_verdict(incident: Incident) -> bool:
+    return incident.recovered_at is not None and incident.verification is None
+
+
+def mark_unverified(incident: Incident, detail: str) -> Incident:
+    return replace(incident, verification=Verification.UNVERIFIED, verification_detail=detail)
+
+
+def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
+    if not _awaits_verdict(incident):
+        return incident
+    if incident.action == FollowUp.RESTART_RANK:
+        return mark_unverified(incident, "Only one rank restarted, so no step was repeated")
+    if report.protection is None:
+        return mark_unverified(incident, "An earlier release of KeepStep ran this attempt")
+    if incident.attempt == report.attempt:  # the coordinator completes its own incidents
+        return incident
+    if not report.resumes or (report.first_restore and report.first_restore.source is Source.NONE):
+        return mark_unverified(incident, "The new attempt has repeated no step that KeepStep could compare")
+    return _apply_resume(incident, report.resumes[0], is_counted=report.first_restore is not None)
+
+
+def _apply_resume(incident: Incident, resume: ResumeResult, is_counted: bool) -> Incident:
+    """``is_counted``: its steps are already divided, perhaps by an earlier resume of the same outage."""
+    incident = replace(incident, verification=resume.verification, verification_detail=resume.verification_detail)
+    if incident.lost_steps is None or is_counted:
+        return incident
+    repeated = incident.lost_steps + incident.verification_steps
+    on_purpose = max(0, min(resume.verification_steps, repeated))
+    return replace(incident, lost_steps=repeated - on_purpose, verification_steps=on_purpose)

@@ -1,0 +1,1 @@
+"""PURE: the values that all rules share. Start with ``entities``: jobs, attempts and nodes."""

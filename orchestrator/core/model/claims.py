@@ -1,0 +1,106 @@
+"""What the scheduler saves with a job. PURE values. Times are Unix seconds."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from orchestrator.core.model.node_history import NodeHistory
+from workers.contract.messages import Incident, NodePlace
+
+
+class Remedy(StrEnum):
+    """How a job makes room for another one, the cheapest first."""
+
+    SPARE = "spare"  # it gives up idle spares
+    MOVE = "move"  # it continues on other nodes
+    SHRINK = "shrink"  # it continues on fewer nodes
+    SUSPEND = "suspend"  # it saves, ends its attempt and waits in the queue
+
+
+@dataclass(frozen=True)
+class Eviction:
+    """The victim's ``attempt`` leaves ``nodes``. In a move, it gets the nodes ``to``."""
+
+    job_id: str
+    attempt: int
+    remedy: Remedy
+    nodes: tuple[str, ...]
+    to: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Claim:
+    """Room that belongs to a waiting job. Its victims begin to leave at ``due_at``.
+
+    The claim is the only record of a preemption. Victims follow it, so a server may die at any point."""
+
+    nodes: tuple[str, ...]
+    evictions: tuple[Eviction, ...]
+    due_at: float
+    binds: bool = True  # False while a victim is in its minimum run. Until then, each pass plans it again
+
+
+@dataclass(frozen=True)
+class SnapshotSite:
+    """The newest generation that has trained with snapshots. ``nodes``: their names, in the order of their ranks."""
+
+    attempt: int
+    generation: int
+    nodes: tuple[str, ...]
+    waits_since: float | None = None  # for these nodes; None unless the attempt was lost unsaved
+    ready_nodes: int = 0  # the most that the cluster has had since then
+    incident: Incident | None = None  # a loss while the job left these nodes; the next restore shows what it has cost
+
+    @property
+    def is_kept(self) -> bool:
+        return self.waits_since is not None
+
+
+class CopyObstacle(StrEnum):
+    """Why a job has no copy holder."""
+
+    NO_NODE = "no_node"
+    NO_MEMORY = "no_memory"
+    FAILED = "failed"  # all nodes with enough memory have recently failed as its holder
+    TOO_LARGE = "too_large"
+
+
+@dataclass(frozen=True)
+class CopySite:
+    """Where a job on one node keeps a copy of its newest snapshot, or why it cannot. See ``copy_holders``."""
+
+    attempt: int
+    memory_gb: float
+    holder: NodePlace | None = None
+    is_acknowledged: bool = False  # until then, the job's reports are about the holder before
+    obstacle: CopyObstacle | None = None
+    shares_machine: bool = False  # with the node that trains, as the local nodes of `keepstep up` do
+    withdrawn: tuple[str, ...] = ()  # ids of earlier holders, whose copy the job may need until the new one has a step
+    last_state_on: str | None = None  # id of the node with the job's last good state; it stays set after that holder is withdrawn
+
+
+@dataclass(frozen=True)
+class Turn:
+    """A job's state in the scheduler."""
+
+    claim: Claim | None = None
+    can_resume: bool | None = None  # True: it has shown that. False: a warning puts it in doubt
+    elastic: bool | None = None  # its script allows another number of ranks; None: it has not trained yet
+    save_s: float = 0.0  # for its newest checkpoint
+    restore_s: float = 0.0  # from the newest launch of its ranks to their first step
+    trains_since: float | None = None  # on its current nodes
+    lineup: tuple[int, int] = (0, 0)  # number and hash of those nodes
+    stays_until: float | None = None  # it could not make room, and is not asked again before this
+    unable_to_save: tuple[float, float] | None = None  # the first and the last time that it has said so, without a long break
+    held_since: float | None = None  # while it has a hold, but still runs
+    retry_at: float | None = None  # it keeps losing attempts, and stays out of the queue until then
+    revision: int = 0  # counts the changes of its spec and secrets, so that a running group gets each
+    node_history: NodeHistory = field(default_factory=NodeHistory)
+    site: SnapshotSite | None = None
+    copy: CopySite | None = None
+
+    @property
+    def kept(self) -> SnapshotSite | None:
+        """Where the snapshots of a lost attempt wait for the next one."""
+        return self.site if self.site and self.site.is_kept else None

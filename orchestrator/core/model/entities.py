@@ -1,0 +1,364 @@
+"""Jobs, attempts, nodes and groups, as the control plane knows them. PURE values. The store maps jobs and attempts to rows."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Literal
+
+from keepstep.reasons import CONTROL
+from orchestrator.core.model.absence import Absence
+from orchestrator.core.model.claims import CopySite, Turn
+from orchestrator.core.model.cost_limits import CostLimit
+from orchestrator.core.model.experiment_state import SetState
+from orchestrator.core.model.node_labels import GPU_TYPE, label
+from orchestrator.core.model.pace import Pace
+from orchestrator.core.model.periods import Meter, Waits
+from orchestrator.core.model.projects import DEFAULT_PROJECT
+from orchestrator.core.model.states import AttemptState, Desired, JobState
+from orchestrator.core.model.workloads import Rules
+from orchestrator.core.spec.job_spec import JobSpec
+from workers.contract.messages import CheckpointRecord, Failure, GroupReport, Incident, NodePlace, Origin, Outcome, RankReport, SaveProgress
+from workers.contract.protection import ProtectionState
+
+IdleGpus = dict[str, list[int]]  # node id -> numbers of the GPUs that a job leaves idle there
+
+
+@dataclass(frozen=True)
+class Chain:
+    """``awaits``: ids of the jobs in ``after`` that have not ended. ``winners``: for each sweep among the others, its best member."""
+
+    awaits: tuple[str, ...] = ()
+    winners: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Parent:
+    """A job that another one awaits. ``winner``: id of a sweep's best member."""
+
+    name: str
+    state: JobState
+    winner: str | None = None
+
+
+@dataclass(frozen=True)
+class Pause:
+    """Since when a job has stood at ``step``; None: it does not pause. ``reported_at``: of its last long pause. See ``pauses``."""
+
+    since: float | None = None
+    step: int | None = None
+    reported_at: float | None = None
+
+
+class Tier(StrEnum):
+    SNAPSHOTS = "snapshots"
+    PEERS = "peers"
+    CHECKPOINTS = "checkpoints"
+
+
+@dataclass(frozen=True)
+class Lag:
+    """What has happened since one tier got ``saved_step``. Seconds are training time."""
+
+    saved_step: int = 0
+    steps: int = 0
+    seconds: float = 0.0
+    written: int = 0  # most bytes of any write
+    idle_s: float = 0.0  # since ``written`` grew
+    stall_s: float = 0.0  # no recent snapshot took longer, which bounds the interval `auto`
+    cause: str = ""  # the job's last error
+    is_overdue: bool = False
+
+
+@dataclass(frozen=True)
+class Backlog:
+    """How far saving is behind training, as of ``step``. ``write_s``: of the slowest checkpoint. See ``overdue_saves``."""
+
+    lags: dict[Tier, Lag] = field(default_factory=dict)
+    step: int | None = None
+    write_s: float = 0.0
+    overdue_since: float | None = None
+
+    @property
+    def lacks_checkpoints(self) -> bool:
+        return self.lags.get(Tier.CHECKPOINTS, Lag()).is_overdue
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A job, or a set of jobs. After creation, the service writes ``desired``, ``grace_s``, ``forced``, ``suspended_by``,
+    ``deleting_at`` and ``spec.preemptible``, a member's set ``stop_at``, and the reconciler the status. ``version`` detects conflicts,
+    except for ``cost_limit``, which guards itself.
+
+    Times are Unix seconds. ``attempt`` is the number of the newest attempt, 0 before the first.
+    """
+
+    id: str
+    name: str
+    spec: JobSpec
+    state: JobState
+    reason: str
+    message: str
+    created_at: float
+    version: int = 1
+    desired: Desired = Desired.RUN
+    grace_s: float | None = None  # from the cancel request; None: the spec's
+    forced: bool = False  # the cancel request skips the final checkpoint
+    suspended_by: str | None = None  # the operator whose suspension only operators may end; it outlasts a cancel
+    suspended_at: float | None = None  # start of the current suspension, or of the wait after a preemption
+    suspended_s: float = 0.0  # total length of earlier suspensions since it first ran
+    resumed_at: float | None = None  # when it was last put back into the queue
+    parent: str | None = None  # id of the job that it retries, which may be deleted by now
+    origin: Origin | None = None  # the checkpoint that it started from
+    deleting_at: float | None = None  # when the removal of its folder began
+    attempt: int = 0
+    generation: int = -1  # newest generation started, over all attempts
+    step: int | None = None
+    best_step: int | None = None
+    longest_pause: float = 0.0  # longest time between two steps that was not a hang, seconds
+    checkpoint_step: int | None = None  # of the newest committed checkpoint
+    metrics: dict[str, float] = field(default_factory=dict)
+    failures: tuple[Failure, ...] = ()  # charged to the restart budgets, newest last
+    restarts: int = 0  # of its ranks, over all attempts
+    stalled: int = 0  # attempts lost in a row without a new best step
+    open_incidents: tuple[Incident, ...] = ()  # oldest first; the next attempt that trains closes them
+    unreachable_since: float | None = None
+    pause: Pause = Pause()
+    backlog: Backlog = field(default_factory=Backlog)
+    started_at: float | None = None  # first time RUNNING, or when its ranks began if they ended before
+    ended_at: float | None = None
+    saving: SaveProgress | None = None  # the checkpoint that is being written
+    pace: Pace = field(default_factory=Pace)
+    estimated_start_at: float | None = None  # valid while it waits for room
+    look_again_at: float | None = None  # when the reconciler must decide again even if nothing changes
+    waits: Waits = field(default_factory=Waits)  # since its submit, without the current one
+    project: str = DEFAULT_PROJECT
+    user: str = "admin"  # who submitted it
+    chosen: tuple[str, ...] = ()  # dotted names of the spec's fields that the server chose
+    turn: Turn = field(default_factory=Turn)
+    chain: Chain = field(default_factory=Chain)
+    cost_limit: CostLimit | None = None
+    set_state: SetState | None = None  # None unless it is a sweep or a study
+    member_of: str = ""  # id of its set
+    stop_at: int | None = None  # the step of its next rung; for a trial, the one by which it had reached its target
+    message_source: str = CONTROL  # as for an event
+    protection: ProtectionState = field(default_factory=ProtectionState)
+    paused_attempt: int | None = None  # the newest one that the reconciler has suspended, because a resume differed
+
+    @property
+    def kind(self) -> Literal["job", "sweep", "study"]:
+        return "sweep" if self.spec.sweep else "study" if self.spec.study else "job"
+
+    @property
+    def results_id(self) -> str:
+        """Id of the job that has its outputs, curves and checkpoints. For a sweep, that is its best member."""
+        return self.set_state.best.job_id if self.set_state and self.set_state.best else self.id
+
+    @property
+    def is_at_target(self) -> bool:
+        """Whether it is a trial that its study stops because it has reached the target. Members with rungs have ``success.steps``."""
+        return self.spec.trial is not None and self.stop_at is not None and self.spec.success.steps is None
+
+    @property
+    def is_paused_by_verification(self) -> bool:
+        return self.desired is Desired.SUSPEND and self.paused_attempt == self.attempt
+
+    @property
+    def preemptible(self) -> bool:
+        return self.turn.can_resume is True if self.spec.preemptible == "auto" else self.spec.preemptible
+
+    @property
+    def copy_site(self) -> CopySite | None:
+        """None unless the newest attempt wants a copy on another node."""
+        site = self.turn.copy
+        return site if site and site.attempt == self.attempt else None
+
+    @property
+    def has_copy(self) -> bool:
+        """Whether its copy holder has a whole step."""
+        site, behind = self.copy_site, self.pace.behind
+        return site is not None and site.is_acknowledged and behind is not None and behind.on_peers is not None
+
+    @property
+    def stored_step(self) -> int | None:
+        """Step of the checkpoint from which the next attempt would continue."""
+        return self.checkpoint_step if self.checkpoint_step is not None or self.origin is None else self.origin.step
+
+
+def trains(job: Job) -> bool:
+    return job.state is JobState.RUNNING and job.desired is Desired.RUN and job.unreachable_since is None
+
+
+@dataclass(frozen=True)
+class ReportIntake:
+    """What the server remembers of an attempt's reports to validate and complete the next ones."""
+
+    released: tuple[NodePlace, ...] = ()  # its former nodes, which its incidents may still name
+    event_size: int = 0  # characters that its events take
+    problems: tuple[str, ...] = ()  # each has had its event
+    awaiting_verdict: tuple[Incident, ...] = ()  # recovered, but the verification of their resume has not ended
+    all_ranks_ended: bool = False  # see ``GroupReport``
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """One placement of a job. ``ranks`` is the newest report of each rank."""
+
+    job_id: str
+    number: int
+    state: AttemptState
+    nodes: tuple[NodePlace, ...]  # all that it holds now, including spares
+    cpus_per_node: float
+    gpus_per_node: int
+    memory_gb: float
+    created_at: float
+    first_generation: int = 0
+    generation: int = -1
+    report_version: int = 0  # newest coordinator report that was saved
+    events_seen: int = 0  # number of the newest saved event
+    checkpoints_seen: float | None = None  # commit time of the newest saved checkpoint
+    checks_seen: float | None = None  # time of the newest saved checkpoint check
+    prior_best_step: int | None = None  # the job's best step when this attempt was made
+    ranks: tuple[RankReport, ...] = ()
+    outcome: Outcome | None = None
+    reason: str = ""
+    message: str = ""
+    started_at: float | None = None
+    ended_at: float | None = None
+    nodes_added: int = 0  # after its start, as replacements, spares and copy holders
+    meter: Meter | None = None
+    intake: ReportIntake = ReportIntake()
+
+    @property
+    def all_left(self) -> bool:
+        """Whether every training rank has exited with code 0. The last checkpoint and the outcome follow."""
+        return {rank.exit_code for rank in self.ranks if not rank.serves} == {0}
+
+
+@dataclass(frozen=True)
+class Checkpoint(CheckpointRecord):
+    """A committed checkpoint, with the result of its last verification."""
+
+    verified_at: float | None = None
+    problem: str | None = None  # why it is damaged; None: intact
+    pinned_at: float | None = None  # retention keeps pinned checkpoints
+
+
+@dataclass(frozen=True)
+class Event:
+    """One line of a job's history. ``source`` and ``source_seq``, such as ("attempt-2", n), identify it, so that none is stored twice."""
+
+    job_id: str
+    at: float
+    reason: str
+    message: str
+    source: str = CONTROL
+    source_seq: int | None = None
+    attempt: int | None = None
+    generation: int | None = None
+    rank: int | None = None
+    id: int | None = None  # assigned by the store, increasing
+
+
+def attempt_source(number: int) -> str:
+    """Return the source of a text that an attempt reported, wholly or in part."""
+    return f"attempt-{number}"
+
+
+class NodeState(StrEnum):
+    READY = "READY"
+    UNREACHABLE = "UNREACHABLE"
+
+
+class Wish(StrEnum):
+    """What an operator, or KeepStep itself, wants a node to do."""
+
+    SCHEDULABLE = "schedulable"
+    CORDONED = "cordoned"  # takes no new jobs
+    DRAINING = "draining"  # takes no new jobs, and its jobs move to other nodes
+
+
+@dataclass(frozen=True)
+class Node:
+    """A node as Ray lists it. Those of one ``name`` are the workers of one machine. ``free_*``: resources that Ray has not assigned."""
+
+    id: str  # Ray node id, hex
+    name: str
+    address: str
+    state: NodeState
+    cpus: float
+    gpus: int
+    memory_gb: float
+    free_cpus: float
+    free_gpus: float
+    free_memory_gb: float
+    head: bool = False
+    conditions: tuple[str, ...] = ()
+    labels: dict[str, str] = field(default_factory=dict)
+    wish: Wish = Wish.SCHEDULABLE
+    deadline: float | None = None  # of a drain: the machine goes away then, Unix seconds
+    outdated: bool = False  # its KeepStep is too old for this server's jobs. Only known of the head
+    shuts_down: bool = False  # its main process has got SIGTERM
+    stopped_ids: tuple[str, ...] = ()  # of the earlier nodes of its name that shut down in this way
+    # Only in a node's record:
+    siblings: tuple[Node, ...] = ()  # the machine's other living workers
+    overlaps_since: float | None = None  # it joined beside another worker, which may be its dead predecessor
+
+    @property
+    def is_server(self) -> bool:
+        """Whether it only serves Ray's head or a server of KeepStep. People never see these as nodes."""
+        return self.cpus <= 0 and bool(self.id)  # a damaged record has neither
+
+    @property
+    def gpu_type(self) -> str | None:
+        return (label(self.labels, GPU_TYPE) or None) if self.gpus else None
+
+
+class Presence(StrEnum):
+    """Whether a group exists in Ray and answers."""
+
+    ABSENT = "ABSENT"  # Ray answered that it has neither the coordinator nor the placement group
+    PRESENT = "PRESENT"  # its coordinator answered with a report
+    SILENT = "SILENT"  # the group exists, but its coordinator did not answer in time
+    UNKNOWN = "UNKNOWN"  # Ray itself did not answer, which says nothing about the group
+
+
+@dataclass(frozen=True)
+class GroupView:
+    """One observation of a group. ``report``: set if PRESENT; ``problem``: why Ray does not answer, or the report is refused.
+
+    ``absence``: set if ABSENT, or if UNKNOWN and the group's cluster has certainly ended. ``in_state_s``: how long this server has observed
+    the attempt in its current state, not counting times when Ray did not answer.
+    """
+
+    presence: Presence
+    report: GroupReport | None = None
+    problem: str | None = None
+    absence: Absence | None = None
+    in_state_s: float = 0.0
+    watched_s: float = 0.0  # how long this server has observed the group without a break
+    invalid: str | None = None  # why its report, or a part of it, was left out
+
+
+@dataclass(frozen=True)
+class World:
+    """Everything that a plan is based on."""
+
+    jobs: tuple[Job, ...]  # those that are not final, or whose attempt has not ENDED
+    attempts: dict[str, Attempt]  # newest attempt by job id
+    groups: dict[tuple[str, int], GroupView]  # by (job id, attempt number)
+    nodes: tuple[Node, ...] | None  # None: Ray did not answer
+    removed: frozenset[tuple[str, int]] = frozenset()  # groups whose removal had finished before this observation
+    removal_problems: dict[tuple[str, int], str] = field(default_factory=dict)  # why the last removal of a group failed
+    locked: dict[str, str] = field(default_factory=dict)  # waiting job -> why its secrets cannot be decrypted, with the remedy
+    orphaned_groups: frozenset[tuple[str, int]] = frozenset()  # groups that exist although their attempt has ENDED or is unknown
+    in_check: frozenset[str] = frozenset()  # ids of nodes whose health check new jobs wait for
+    without_storage: frozenset[str] = frozenset()  # ids of nodes that do not share the server's storage
+    sick: dict[str, str] = field(default_factory=dict)  # id of a node that KeepStep drains -> its fault
+    barred: dict[str, set[str]] = field(default_factory=dict)  # project -> ids of suspect nodes on which its jobs could not start
+    idle_gpus: dict[str, IdleGpus] = field(default_factory=dict)  # by job id
+    memory_percent: dict[str, float] = field(default_factory=dict)  # in use, by the name of each node whose monitor says so
+    warm_nodes: dict[str, list[str]] = field(default_factory=dict)  # job id -> ids of the free nodes that are ready to take over
+    rules: Rules = field(default_factory=Rules)
+    sets: dict[str, Job] = field(default_factory=dict)  # sweeps and studies that have not ended; they are not in ``jobs``
+    parents: dict[str, Parent] = field(default_factory=dict)  # that ``jobs`` await

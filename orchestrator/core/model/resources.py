@@ -1,0 +1,89 @@
+"""What a node has and what a job needs, as amounts by the name of the resource. PURE."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
+
+from orchestrator.core.model.node_labels import GPU_TYPE, Selector
+from orchestrator.core.spec.sections import Resources
+
+CPUS, GPUS, MEMORY = "cpus", "gpus", "memory_gb"  # memory in GiB (2^30 bytes)
+ROUNDING = 1e-6  # tolerance for sums of fractional cores
+
+Room = Mapping[str, float]  # a missing name counts as 0
+
+
+def room(cpus: float, gpus: float, memory_gb: float) -> Room:
+    return {CPUS: cpus, GPUS: gpus, MEMORY: memory_gb}
+
+
+def without(have: Room, used: Room) -> Room:
+    return {name: amount - used.get(name, 0.0) for name, amount in have.items()}
+
+
+def holds(have: Room, need: Room) -> bool:
+    return all(have.get(name, 0.0) + ROUNDING >= amount for name, amount in need.items())
+
+
+def scarcest_first(names: Iterable[str]) -> list[str]:
+    """Sort the names of resources: devices, cores, memory."""
+    return sorted(names, key=lambda name: (name == MEMORY, name == CPUS, name))
+
+
+def in_words(have: Room, need: Room) -> str:
+    """Return "2 CPUs, 1 GPU and 6.2 GiB of memory", with GPUs only if ``need`` has some.
+
+    Memory other than the needed amount is rounded down, so too little never looks like enough."""
+    memory = have[MEMORY] if have[MEMORY] == need[MEMORY] else math.floor(10 * (have[MEMORY] + ROUNDING)) / 10
+    gpus = f", {counted(have[GPUS], 'GPU')}" if need[GPUS] else ""
+    return f"{counted(have[CPUS], 'CPU')}{gpus} and {memory:g} GiB of memory"
+
+
+def counted(amount: float, noun: str) -> str:
+    return f"{amount:g} {noun}{'' if amount == 1 else 's'}"
+
+
+@dataclass(frozen=True)
+class Need:
+    """What a job needs of each node. Hashable, because many jobs have the same needs and share the answers."""
+
+    amounts: tuple[tuple[str, float], ...]
+    selector: Selector
+
+    def __hash__(self) -> int:
+        return self._hash
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return Need, (self.amounts, self.selector)  # without the hash, which differs between processes
+
+    @cached_property
+    def _hash(self) -> int:
+        return hash((self.amounts, self.selector))
+
+    @cached_property
+    def room(self) -> Room:
+        return dict(self.amounts)
+
+    @cached_property
+    def gpus(self) -> float:
+        return self.room.get(GPUS, 0.0)
+
+    def on(self, selector: Selector) -> Need:
+        return self if selector is self.selector else replace(self, selector=selector)
+
+
+def need_per_node(resources: Resources) -> Need:
+    """Return what the job needs on each node. It may mix GPU types only if it lists several."""
+    r = resources
+    return _need(r.cpus_per_node, r.gpus_per_node, r.memory_gb, r.gpu_type, tuple(r.node_labels.items()), r.same_label)
+
+
+@lru_cache(maxsize=10_000)  # equal needs are then the same object, which makes them fast keys
+def _need(cpus: float, gpus: int, memory_gb: float, types: tuple[str, ...], labels: tuple[tuple[str, str], ...], same: str | None) -> Need:
+    one_type = gpus and len({name.lower() for name in types}) < 2
+    agreed = dict.fromkeys(filter(None, (GPU_TYPE if one_type else None, same)))
+    selector = Selector(types, tuple((name, frozenset({value})) for name, value in labels), tuple(agreed))
+    return Need(tuple(room(cpus, gpus, memory_gb).items()), selector)

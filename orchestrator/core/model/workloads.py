@@ -1,0 +1,152 @@
+"""What the scheduler knows about jobs, and their order inside a project. PURE. Times are Unix seconds."""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property, lru_cache
+from typing import Literal, NamedTuple
+
+from orchestrator.core.model.claims import Claim
+from orchestrator.core.model.node_labels import Labels
+from orchestrator.core.model.projects import DEFAULT_PROJECT, Project
+from orchestrator.core.model.resources import Need
+
+Order = Literal["fifo", "least_run_time"]
+LEVELS_S = tuple(900.0 * 4**level for level in range(6))  # 15 minutes, 1 hour, 4 hours and so on (Gu et al., Tiresias, NSDI 2019)
+LATE_LEVEL = 3  # after half the longest wait, a job counts as if it had run less than 4 hours. Most then start before they are overdue
+CHEAP_SWITCH_S = 15.0  # a job with a longer switch gets a longer minimum run: by default, 20 times its switch
+MOST_MIN_RUNS = 12.0  # so that the owner of a quota never waits longer than an hour, by default
+
+
+class Key(NamedTuple):
+    """A job's place in its project; lower comes first."""
+
+    against_priority: int
+    level: int
+    created_at: float
+    id: str
+
+
+@dataclass(frozen=True)
+class Rules:
+    """The operator's choices. A job that has waited ``max_wait_s`` in all is overdue: neither short jobs nor other borrowers pass it."""
+
+    order: Order = "fifo"
+    min_run_s: float = 300.0
+    max_wait_s: float = 240 * 3600.0
+    projects: Mapping[str, Project] = field(default_factory=dict)
+    sets_run_s: Mapping[str, float] = field(default_factory=dict)  # the members of a set share one clock, or each would count as new
+
+    def project(self, name: str) -> Project:
+        return self.projects.get(name) or Project(name)
+
+    def min_run_for(self, switch_s: float) -> float:
+        """Return the seconds that a job trains before it can be preempted."""
+        return self.min_run_s * min(MOST_MIN_RUNS, max(1.0, switch_s / CHEAP_SWITCH_S))
+
+    def level(self, run_s: float, waited_s: float) -> int:
+        """Return the level of a job that has run and waited for these seconds in all."""
+        if self.order == "fifo":
+            return 0
+        level = 1 + bisect_right(LEVELS_S, run_s)
+        return 0 if waited_s >= self.max_wait_s else min(level, LATE_LEVEL) if waited_s >= self.max_wait_s / 2 else level
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Contender:
+    """``level``, ``overdue``: see ``Rules``."""
+
+    id: str
+    need: Need
+    project: str = DEFAULT_PROJECT
+    priority: int = 50
+    created_at: float = 0.0
+    level: int = 0
+    overdue: bool = False
+    preemptible: bool = False
+    barred: frozenset[str] = frozenset()  # nodes that it must not get, such as those that it holds
+
+    @cached_property
+    def key(self) -> Key:
+        return Key(-self.priority, self.level, self.created_at, self.id)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Request(Contender):
+    """A job that wants ``nodes`` more nodes, and can use as few as ``fewest``."""
+
+    nodes: int = 1
+    fewest: int = 1
+    spares: int = 0  # it will ask for these later
+    avoided: frozenset[str] = frozenset()  # nodes to choose last
+    preferred: frozenset[str] = frozenset()  # nodes to choose first
+    machines: tuple[str, ...] = ()  # the name of each node that it keeps
+    longest_run_s: float = math.inf  # it then ends for certain
+    claim: Claim | None = None
+    replaces: bool = False  # it needs them in place of lost or draining nodes
+    only_spares: bool = False  # no job makes room for those
+
+    @cached_property
+    def shape(self) -> tuple[object, ...]:
+        """If a request gets nothing, neither does one of the same shape behind it."""
+        return _intern(
+            self.project,
+            self.need,
+            self.nodes,
+            self.fewest,
+            self.preemptible,
+            self.barred,
+            self.replaces,
+            self.only_spares,
+            self.overdue,
+        )
+
+
+@lru_cache(maxsize=10_000)  # equal shapes are then one object, which is fast to compare
+def _intern(*shape: object) -> tuple[object, ...]:
+    return shape
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Holder(Contender):
+    """A job that holds nodes."""
+
+    nodes: tuple[str, ...]
+    releasing: tuple[str, ...] = ()  # further nodes, which it has left and is about to free
+    attempt: int = 1
+    idle: frozenset[str] = frozenset()  # those of ``nodes`` that are spares
+    labels: tuple[Labels, ...] = ()  # of its nodes
+    leaving: bool = False  # its attempt is ending
+    stays: bool = False  # it cannot make room at the moment, for example because it is recovering
+    refused: bool = False  # it has tried to make room, and failed
+    protected_until: float = 0.0  # the end of its minimum run
+    switch_s: float = 0.0  # to save and to restore
+    moves: bool = False  # it can change its nodes without losing a step
+    fewest: int | None = None  # nodes that it can shrink to
+    ends_at: float = math.inf
+
+    @cached_property
+    def gpus(self) -> float:
+        return self.need.gpus * len(self.nodes)
+
+    @cached_property
+    def training(self) -> tuple[str, ...]:
+        return tuple(node for node in self.nodes if node not in self.idle) if self.idle else self.nodes
+
+    @cached_property
+    def lendable(self) -> float:
+        """The GPUs that it borrows unless a quota covers them."""
+        return self.need.gpus * len(self.training) if self.preemptible else 0.0
+
+    @property
+    def surplus(self) -> int:
+        """How many nodes it can give up by shrinking."""
+        return max(0, len(self.training) - self.fewest) if self.moves and self.fewest is not None else 0
+
+    @cached_property
+    def cost(self) -> float:
+        """What interrupting it wastes, in GPU seconds. A node without GPUs counts like one GPU."""
+        return max(self.need.gpus, 1.0) * len(self.nodes) * max(self.switch_s, 1.0)

@@ -1,0 +1,73 @@
+"""Turns the notices that wait for one target into messages, so that one outage sends one message. PURE.
+
+Invariant: a notice is left out only if the target has heard of its episode. All other notices are at most merged or delayed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from orchestrator.core.notifications.messages import Notice, NoticeEvent
+
+GATHER_S, MAX_GATHER_S = 30.0, 300.0  # after the newest notice of a topic; after its oldest
+BETWEEN_S = 1800.0  # two messages of one topic
+EPISODE_S = 6 * 3600.0  # after this, a repeat is news again
+MAX_NAMED = 20
+# One cause may raise these for many jobs or nodes, over minutes.
+TOPICS: dict[str, str] = {
+    NoticeEvent.NODE_LOST: "lost",
+    NoticeEvent.LONG_PAUSE: "outage",
+    NoticeEvent.SAVING_OVERDUE: "outage",
+    NoticeEvent.SLOWDOWN: "slow",
+}
+# Their order matters, so they merge only with the notice just before.
+CORDONS = (NoticeEvent.NODE_CORDONED, NoticeEvent.NODE_DRAINING, NoticeEvent.NODE_UNCORDONED)
+
+
+@dataclass(frozen=True)
+class Digest:
+    """``notice`` speaks for the ``parts``. ``keys``: their topic and episodes."""
+
+    notice: Notice
+    parts: tuple[Notice, ...] = ()
+    keys: tuple[str, ...] = ()
+
+
+def plan_digests(waiting: Sequence[Notice], heard: Mapping[str, float], now: float) -> tuple[list[Digest], list[Notice]]:
+    """Return what to send now, and the repeats to delete. ``heard``: when the target last got each topic and episode."""
+    episodes = set(recent(heard, now))
+    batches: dict[str | int, list[Notice]] = {}
+    repeats, run = [], 0
+    for index, notice in enumerate(waiting):
+        if notice.event not in CORDONS or notice.event != waiting[run].event:
+            run = index
+        if notice.episode in episodes:
+            repeats.append(notice)
+            continue
+        if notice.episode:
+            episodes.add(notice.episode)
+        batches.setdefault(TOPICS.get(notice.event, run), []).append(notice)
+    return [_merge(batch) for key, batch in batches.items() if isinstance(key, int) or _is_due(batch, heard.get(key), now)], repeats
+
+
+def recent(heard: Mapping[str, float], now: float) -> dict[str, float]:
+    return {key: at for key, at in heard.items() if abs(now - at) < EPISODE_S}
+
+
+def _is_due(batch: Sequence[Notice], sent_at: float | None, now: float) -> bool:
+    """Distances count in both directions, because an earlier leader may have had another clock."""
+    is_complete = abs(now - batch[-1].at) >= GATHER_S or abs(now - batch[0].at) >= MAX_GATHER_S
+    return is_complete and (sent_at is None or abs(now - sent_at) >= BETWEEN_S)
+
+
+def _merge(batch: Sequence[Notice]) -> Digest:
+    """The message has the newest id. A retry that has grown must not look like a duplicate."""
+    first = batch[0]
+    others = [*dict.fromkeys((notice.event, notice.node or notice.job_id or "") for notice in batch)][1:]
+    text = first.text
+    for event in dict.fromkeys(event for event, _ in others):
+        names = [name for each, name in others if each == event]
+        text += f"\n{event} also for {len(names)} more: {', '.join(names[:MAX_NAMED])}{', ...' * (len(names) > MAX_NAMED)}"
+    keys = filter(None, (TOPICS.get(first.event), *(notice.episode for notice in batch)))
+    return Digest(replace(first, id=batch[-1].id, text=text, others=tuple(name for _, name in others)), tuple(batch), tuple(keys))

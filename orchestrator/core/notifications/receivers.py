@@ -1,0 +1,110 @@
+"""Targets of notices: which URLs are allowed, who gets which notice, and when a failed one is sent again. PURE."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field, replace
+from urllib.parse import unquote
+
+from orchestrator.core.access.permissions import ALL_PROJECTS
+from orchestrator.core.notifications.digests import recent
+from orchestrator.core.notifications.messages import Notice, NoticeEvent
+
+FIRST_RETRY_S, LONGEST_RETRY_S = 4.0, 300.0
+GIVE_UP_S = 86400.0
+MAX_TARGETS = 200
+MAX_URL = 2000  # characters
+
+WEBHOOKS = ("https", "http")
+MAIL = ("mailtos", "mailto")
+# We list what is allowed, because Apprise also has schemes that act on the server's machine: dbus, syslog, macosx and more.
+CHATS = (
+    "slack", "discord", "workflows", "gchat", "mmosts", "mmost", "rockets", "rocket", "zulip", "matrixs", "matrix", "tgram", "ntfys", "ntfy"
+)  # fmt: skip
+# The same for its options: template, attach, pgppub and others read a local file, and could send the server's token away.
+OPTIONS = (
+    "to", "cc", "bcc", "from", "name", "reply", "smtp", "user", "pass", "mode", "verify",
+    "token", "channel", "team", "botname", "thread", "topic", "priority", "image", "api-version", "pa", "route",
+)  # fmt: skip
+
+CLUSTER_EVENTS = (NoticeEvent.BREAKER_TRIPPED, NoticeEvent.BREAKER_RESET, NoticeEvent.NO_NODE_LEFT)
+SETTING = "webhook_url"  # the name of the target that stands for this setting
+SETTING_EVENTS = (
+    NoticeEvent.JOB_FAILED, NoticeEvent.CURVE_JUMPED, NoticeEvent.NODE_CORDONED, NoticeEvent.NODE_DRAINING, NoticeEvent.NODE_UNCORDONED,
+    NoticeEvent.NODE_LOST, NoticeEvent.RESUME_DIFFERS, NoticeEvent.LONG_PAUSE, NoticeEvent.SAVING_OVERDUE, NoticeEvent.DIVERGED,
+    NoticeEvent.REPLICAS_DIFFER, NoticeEvent.SLOWDOWN, *CLUSTER_EVENTS,
+)  # fmt: skip
+
+
+@dataclass(frozen=True)
+class Health:
+    """How sending to a target went. Times are Unix seconds."""
+
+    sent_at: float | None = None
+    failed_at: float | None = None
+    error: str = ""  # of the last failure; it stays after a success
+    failures: int = 0  # in a row
+    dropped: int = 0  # notices that the target never got
+    heard: dict[str, float] = field(default_factory=dict)  # when it last got each recent topic and episode; see ``digests``
+
+    @property
+    def retry_at(self) -> float | None:
+        if not self.failures or self.failed_at is None:
+            return None
+        return self.failed_at + min(LONGEST_RETRY_S, FIRST_RETRY_S * 2.0 ** min(self.failures - 1, 20))
+
+    def is_due(self, now: float) -> bool:
+        """Return whether to send now. A failure in the future means that the last leader had another clock."""
+        return self.retry_at is None or not (self.failed_at or 0.0) <= now < self.retry_at
+
+
+@dataclass(frozen=True)
+class Result:
+    """One try to send. ``error``: empty if it worked. ``is_final``: the notice is dropped instead of sent again."""
+
+    at: float
+    error: str = ""
+    is_final: bool = False
+
+    def added_to(self, health: Health, keys: tuple[str, ...] = ()) -> Health:
+        if not self.error:
+            return replace(health, sent_at=self.at, failures=0, heard=recent(health.heard, self.at) | dict.fromkeys(keys, self.at))
+        failures = 0 if self.is_final else health.failures + 1
+        return replace(health, failed_at=self.at, error=self.error, failures=failures, dropped=health.dropped + self.is_final)
+
+
+@dataclass(frozen=True)
+class Target:
+    """``events``: empty for all. ``service``: the scheme of its URL. ``sealed``: its URL and signing secret; None for the setting."""
+
+    name: str
+    project: str
+    events: tuple[str, ...]
+    service: str
+    sealed: str | None
+    created_at: float
+    health: Health = field(default_factory=Health)
+    id: int | None = None  # assigned by the store, never used twice
+    created_with: str | None = None  # id of the token with which it ends; None: the server's own
+
+    def wants(self, notice: Notice) -> bool:
+        concerns = self.project in (ALL_PROJECTS, notice.project, *notice.affected)
+        return concerns and (not self.events or notice.event in self.events)
+
+
+def service_of(url: str) -> str:
+    return url.partition("://")[0].lower()
+
+
+def url_problem(url: str) -> str | None:
+    """Return why a target may not have this URL; None if it may. The text never quotes the URL."""
+    if len(url) > MAX_URL or not re.fullmatch(r"[!-~]+", url):
+        return f"must have 1 to {MAX_URL} ASCII characters and no spaces; write a space as %20"
+    if "://" not in url or service_of(url) not in (*WEBHOOKS, *MAIL, *CHATS):
+        return f"must start with one of {', '.join(f'{name}://' for name in (*WEBHOOKS, *MAIL, *CHATS))}"
+    if service_of(url) in WEBHOOKS:
+        return None
+    for number, option in enumerate(re.split("[?&;]", url)[1:], 1):
+        if option and unquote(option.partition("=")[0]).lower() not in OPTIONS:
+            return f"option {number} is not allowed; remove it, or write ? & ; in a password as %3F %26 %3B. Allowed: {', '.join(OPTIONS)}"
+    return None

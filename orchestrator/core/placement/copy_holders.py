@@ -1,0 +1,262 @@
+"""Chooses the copy holder of each job that trains on one node: another machine that keeps its newest snapshot in spare memory. PURE.
+
+Invariants
+- Copies get what the scheduler has left over. It never sees them, and neither do quotas, the ledger and the autoscaler.
+- A copy stays where it is until its node fails, closes, or needs the memory.
+- A holder is saved with the job before its coordinator hears of it.
+- Withdrawing a copy never discards the last good state: the coordinator restores or saves that first.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from keepstep.reasons import EventReason
+from orchestrator.core.actions import JobStep
+from orchestrator.core.insights.work_at_risk import explain_missing_copy
+from orchestrator.core.model.claims import CopyObstacle, CopySite
+from orchestrator.core.model.entities import Attempt, Event, Job, Node, NodeState, Wish, World
+from orchestrator.core.model.node_labels import Selector
+from orchestrator.core.model.resources import ROUNDING, Need, need_per_node
+from orchestrator.core.model.states import AttemptState, JobState
+from orchestrator.core.placement.node_capacity import rooms
+from orchestrator.core.placement.requests import node_report
+from orchestrator.core.scheduling.pool import Pool
+from workers.contract.messages import NodePlace, NodeReport
+
+AGENT_GB = 0.1  # for the holder's process
+STEPS_HELD = 2  # each may be as large as the job's own memory
+FULL_PERCENT = 85.0  # no new copy fills a node's memory beyond this
+MOST_COPIES = 16  # on one node; each takes a process and a share of the network
+MOST_FAILED = 3  # nodes that a job shuns as holders; then the cause is probably its own, and each try costs it snapshots
+MOST_WITHDRAWN = 8  # earlier holders that a job remembers
+MOST_SEARCHES = 100  # in one pass
+# A node with such a drawback counts as if it had so many more copies.
+SAME_RACK, CANNOT_TAKE_OVER = 8, 4
+
+
+@dataclass(slots=True)
+class _Copy:
+    """One job's copy during a pass. ``report``: None if its coordinator is silent or ending. ``why_left``: its holder, in this pass."""
+
+    job: Job
+    attempt: Attempt
+    report: NodeReport | None
+    site: CopySite
+    why_left: str = ""
+
+    @property
+    def is_last_state(self) -> bool:
+        return self.site.holder is not None and self.site.holder.node_id == self.site.last_state_on
+
+    @property
+    def trains(self) -> bool:
+        return self.report is not None and self.job.state is JobState.RUNNING and not self.report.needs_copy
+
+    @property
+    def is_too_large(self) -> bool:
+        return self.report is not None and self.report.copy_bytes > STEPS_HELD * self.attempt.memory_gb * 2**30
+
+    @property
+    def lineup(self) -> list[NodePlace]:
+        indexes = (self.report.lineup if self.report else None) or ()
+        return [place for place in self.attempt.nodes if place.index in indexes]
+
+    def leave(self, why: str) -> None:
+        assert self.site.holder is not None
+        self.why_left = f"node {self.site.holder.label} {why}"
+        withdrawn = (*self.site.withdrawn, self.site.holder.node_id)[-MOST_WITHDRAWN:]
+        self.site = replace(self.site, holder=None, is_acknowledged=False, shares_machine=False, withdrawn=withdrawn)
+
+
+def assign_holders(steps: Mapping[str, JobStep], world: World, placed: Mapping[str, Sequence[str]], now: float) -> dict[str, JobStep]:
+    """Return the steps of the jobs whose copy changes. ``placed``: by job, the ids of the nodes that it gets in this pass."""
+    if world.nodes is None:
+        return {}
+    copies = [copy for step in steps.values() if step.attempt and (copy := _find_copy(step.job, step.attempt, world))]
+    if not copies:
+        return {}
+    nodes = {node.id: node for node in world.nodes}
+    spare_gb = _count_unreserved(steps, world, placed)
+    held = defaultdict(list)
+    for copy in copies:
+        if why := _find_fault(copy, nodes, world):
+            copy.leave(why)
+        elif copy.site.holder:
+            held[copy.site.holder.node_id].append(copy)
+    for node_id in held.keys() & nodes.keys():
+        spare_gb[node_id] = _give_way(held[node_id], spare_gb[node_id], placed)
+    if seeking := [copy for copy in copies if not copy.site.holder and copy.site.memory_gb and copy.trains]:
+        candidates = _Candidates(world, copies, spare_gb)
+        for copy in _take_turns(seeking, now):
+            candidates.appoint(copy)
+    return {copy.job.id: _record(steps[copy.job.id], copy, now) for copy in copies if copy.site != copy.job.turn.copy}
+
+
+def _find_copy(job: Job, attempt: Attempt, world: World) -> _Copy | None:
+    """Return the copy that a job has or wants, with the news of its report. A size of 0 means that it no longer wants one."""
+    report, site = node_report(job, attempt, world), job.copy_site
+    if attempt.state is AttemptState.ENDED or not (site or (report and report.copy_bytes)):
+        return None
+    copy = _Copy(job, attempt, report, site or CopySite(attempt.number, 0.0))
+    if (last_state_on := _find_last_state(attempt, copy.site, world)) != copy.site.last_state_on:
+        copy.site = replace(copy.site, last_state_on=last_state_on)
+    if report is None or not copy.trains:
+        return copy if site else None
+    if copy.site.withdrawn and job.has_copy:
+        copy.site = replace(copy.site, withdrawn=())
+    memory_gb = math.ceil(10 * (report.copy_bytes / 2**30 + AGENT_GB)) / 10  # rounded, so that it seldom changes
+    is_acknowledged = copy.site.holder is not None and report.copy_holder == copy.site.holder
+    if not report.copy_bytes:
+        copy.site = CopySite(attempt.number, 0.0)
+    elif (memory_gb, is_acknowledged) != (copy.site.memory_gb, copy.site.is_acknowledged):
+        copy.site = replace(copy.site, memory_gb=memory_gb, is_acknowledged=is_acknowledged)
+    return copy
+
+
+def _find_last_state(attempt: Attempt, site: CopySite, world: World) -> str | None:
+    """Return the id of the holder that has the last good state, also while the attempt ends. A job can only name its own holders."""
+    view = world.groups.get((attempt.job_id, attempt.number))
+    if view is None or view.report is None or view.report.nodes is None or view.report.version < attempt.report_version:
+        return site.last_state_on
+    named = view.report.nodes.last_state_on
+    holder = site.holder.node_id if site.holder else None
+    return named if named in (holder, *site.withdrawn, site.last_state_on) else None
+
+
+def _count_unreserved(steps: Mapping[str, JobStep], world: World, placed: Mapping[str, Sequence[str]]) -> dict[str, float]:
+    """Return the GiB of each node that neither our jobs nor other users of Ray have reserved."""
+    reserved: dict[str, float] = defaultdict(float)
+    for attempt in world.attempts.values():
+        for place in attempt.nodes if attempt.state is not AttemptState.ENDED else ():
+            reserved[place.node_id] += attempt.memory_gb
+    for job_id in placed.keys() & steps.keys():
+        for node_id in placed[job_id]:
+            reserved[node_id] += steps[job_id].job.spec.resources.memory_gb
+    return {node.id: max(0.0, min(node.memory_gb - reserved[node.id], node.free_memory_gb)) for node in world.nodes or ()}
+
+
+def _find_fault(copy: _Copy, nodes: Mapping[str, Node], world: World) -> str | None:
+    """Return why the holder's node can no longer keep the copy."""
+    holder, report = copy.site.holder, copy.report
+    if holder is None or report is None:
+        return None
+    node = nodes.get(holder.node_id)
+    if node is None or node.state is not NodeState.READY:
+        return "has left the cluster"
+    if node.wish is not Wish.SCHEDULABLE:
+        return "has a fault" if node.id in world.sick else "is being drained" if node.wish is Wish.DRAINING else "is cordoned"
+    if node.id in report.failed_holders:
+        return "was short of memory, or did not respond"
+    if not copy.trains:
+        return None
+    if any(place.name == node.name for place in copy.lineup):
+        return "now runs the job itself"
+    return "may not keep a copy of this size" if copy.is_too_large else None
+
+
+def _give_way(copies: Sequence[_Copy], spare_gb: float, placed: Mapping[str, Sequence[str]]) -> float:
+    """Withdraw those of one node's copies that no longer fit, and return the GiB that are left. Large ones go first, last states last."""
+    if (left_gb := spare_gb - sum(copy.site.memory_gb for copy in copies)) >= 0:
+        return left_gb
+    for copy in sorted(copies, key=lambda one: (one.report is not None, not one.is_last_state, one.site.memory_gb, one.job.id)):
+        assert copy.site.holder is not None
+        needed_gb = copy.site.memory_gb
+        if copy.site.holder.node_id in (*(place.node_id for place in copy.attempt.nodes), *placed.get(copy.job.id, ())):
+            needed_gb = max(0.0, needed_gb - copy.attempt.memory_gb) if copy.trains else 0.0  # the job's own spare or replacement
+        if needed_gb <= spare_gb + ROUNDING or copy.report is None:
+            spare_gb = max(0.0, spare_gb - needed_gb)
+        else:
+            copy.leave("needs its memory for jobs")
+    return spare_gb
+
+
+def _take_turns(seeking: Sequence[_Copy], now: float) -> list[_Copy]:
+    """Return those that search in this pass: first the new ones, then each second others of those that have found nothing."""
+    new = [copy for copy in seeking if copy.site.obstacle is None]
+    refused = [copy for copy in seeking if copy.site.obstacle is not None]
+    first = int(now * MOST_SEARCHES) % max(1, len(refused))
+    return (new + refused[first:] + refused[:first])[:MOST_SEARCHES]
+
+
+class _Candidates:
+    """The nodes that take jobs, as arrays in the order of their pool."""
+
+    def __init__(self, world: World, copies: Sequence[_Copy], spare_gb: Mapping[str, float]) -> None:
+        usable = {node.id: node for node in world.nodes or () if not node.outdated and node.deadline is None}
+        self._world = world
+        self._addresses = {node.id: node.address for node in world.nodes or ()}
+        self._pool = Pool(rooms(usable.values(), (), {}))  # Ray's view of the free room is enough for a preference
+        nodes = [usable[room.id] for room in self._pool.nodes]
+        counts = Counter(copy.site.holder.node_id for copy in copies if copy.site.holder)
+        unused_gb = {node.id: node.memory_gb * (FULL_PERCENT - world.memory_percent.get(node.name, 0.0)) / 100 for node in nodes}
+        for copy in copies:
+            if copy.site.holder and copy.site.holder.node_id in unused_gb and not copy.job.has_copy:  # the monitor cannot see it yet
+                unused_gb[copy.site.holder.node_id] -= copy.site.memory_gb
+        self._checked = ~self._pool.mask(world.in_check)
+        self._machines = np.array([node.name for node in nodes], str)
+        self._racks = np.array([node.labels.get("rack", "") for node in nodes], str)
+        self._counts = np.array([counts[node.id] for node in nodes], int)
+        self._spare_gb = np.array([spare_gb[node.id] for node in nodes], float)
+        self._unused_gb = np.array([unused_gb[node.id] for node in nodes], float)
+
+    def appoint(self, copy: _Copy) -> None:
+        """Give the copy a holder, or the reason why it has none."""
+        choice = CopyObstacle.TOO_LARGE if copy.is_too_large else self._choose(copy)
+        if isinstance(choice, CopyObstacle):
+            copy.site = copy.site if choice is copy.site.obstacle else replace(copy.site, obstacle=choice)
+            return
+        self._counts[choice] += 1
+        self._spare_gb[choice] -= copy.site.memory_gb
+        self._unused_gb[choice] -= copy.site.memory_gb
+        (holder,) = self._pool.places([self._pool.nodes[choice].id], copy.job.spec.resources.nodes + copy.attempt.nodes_added)
+        shares_machine = self._addresses[holder.node_id] == self._addresses.get(copy.lineup[0].node_id)
+        copy.site = replace(copy.site, holder=holder, obstacle=None, shares_machine=shares_machine)
+        copy.attempt = replace(copy.attempt, nodes_added=copy.attempt.nodes_added + 1)
+
+    def _choose(self, copy: _Copy) -> int | CopyObstacle:
+        """Return the column of the best node. Labels may say where a job's data can go, but a copy needs no GPU of any type."""
+        if copy.report is None or len(copy.lineup) != 1 or not self._pool.nodes:
+            return CopyObstacle.NO_NODE
+        pool, own, need = self._pool, copy.lineup[0], need_per_node(copy.job.spec.resources)
+        barred = copy.report.shunned.union(self._world.barred.get(copy.job.project, ()))
+        allowed = pool.with_room(Need((), Selector(labels=need.selector.labels)), barred) & self._checked & (self._machines != own.name)
+        if not allowed.any():
+            return CopyObstacle.NO_NODE
+        spares = pool.mask(place.node_id for place in copy.attempt.nodes)
+        room_gb = np.minimum(self._spare_gb + spares * copy.attempt.memory_gb, self._unused_gb)
+        fitting = allowed & (room_gb + ROUNDING >= copy.site.memory_gb) & (self._counts < MOST_COPIES)
+        if not fitting.any():
+            return CopyObstacle.NO_MEMORY
+        failed = fitting & pool.mask(copy.report.failed_holders)
+        columns = np.flatnonzero(fitting & ~failed)
+        if not len(columns) or failed.sum() >= MOST_FAILED:
+            return CopyObstacle.FAILED
+        load = self._counts + SAME_RACK * (self._racks == own.rack) + CANNOT_TAKE_OVER * ~(spares | pool.with_room(need))
+        best = columns[load[columns] == load[columns].min()]
+        return int(best[room_gb[best].argmax()])
+
+
+def _record(step: JobStep, copy: _Copy, now: float) -> JobStep:
+    job = replace(copy.job, turn=replace(copy.job.turn, copy=copy.site if copy.site.memory_gb else None))
+    text = _describe_change(copy)
+    events = (Event(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=copy.attempt.number),) if text else ()
+    return replace(step, job=job, attempt=copy.attempt, events=step.events + events, changed=True)
+
+
+def _describe_change(copy: _Copy) -> str | None:
+    """The first holder is routine, and so is the lack of one on a single machine."""
+    holder, before = copy.site.holder, copy.job.copy_site
+    if not copy.why_left:
+        return f"node {holder.label} gets a copy of the job's newest snapshot" if holder and before and not before.holder else None
+    if holder:
+        return f"{copy.why_left}, so the copy of the job's newest snapshot moves to node {holder.label}"
+    if not copy.trains:
+        return f"{copy.why_left}, so the job will need another node for the copy of its newest snapshot"
+    risk = "If the job's node fails now, it repeats all steps since its newest checkpoint"
+    return f"{copy.why_left}, so the copy of the job's newest snapshot has ended. {risk}. {explain_missing_copy(copy.job, copy.site)}"

@@ -1,0 +1,1 @@
+"""PURE: the job spec, with its sections, limits and error messages. Start with ``job_spec``."""

@@ -1,0 +1,154 @@
+"""Turns validation errors into one message for each bad field, with the limit and the remedy. PURE."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from difflib import get_close_matches
+from typing import Any, get_args, get_origin
+
+from pydantic import BaseModel, ValidationError
+from pydantic.fields import FieldInfo
+
+from orchestrator.core.spec.experiments import After
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.core.spec.sections import public_fields
+from orchestrator.core.spec.value_types import is_env_name
+
+MAX_PROBLEMS = 100  # problems to report
+MAX_COMPARED = 100  # characters of an unknown field's name; comparing needs 40 bytes for each
+WHAT: dict[str, str] = {  # by pydantic's error type; the field's description adds the limit
+    "missing": "is required",
+    "int_type": "must be a whole number (no quotes, no fraction, not true or false)",
+    "int_from_float": "must be a whole number (no fraction)",
+    "int_parsing": "must be a whole number",
+    "int_parsing_size": "is out of range",
+    "bool_parsing": "must be true or false",
+    "enum": "is not one of the known values",
+    "float_type": "must be a number (no quotes, not true or false)",
+    "finite_number": "must be a finite number",
+    "string_type": "must be a string; put it in quotes",
+    "string_unicode": "must be valid Unicode without lone surrogates",
+    "tuple_type": "must be a list",
+    "dict_type": "must be a mapping of names to strings",
+    "model_type": "must be a mapping; leave it out for the defaults",
+    "model_attributes_type": "must be a mapping; leave it out for the defaults",
+    "string_pattern_mismatch": "does not have the right form",
+    "string_too_short": "is too short",
+    "string_too_long": "is too long",
+    "too_short": "has too few entries",
+    "too_long": "has too many entries",
+    "greater_than": "is out of range",
+    "greater_than_equal": "is out of range",
+    "less_than": "is out of range",
+    "less_than_equal": "is out of range",
+    "literal_error": "is not one of the known values",
+    "none_required": "must be left out",
+}
+
+
+@dataclass(frozen=True)
+class FieldError:
+    """An error in ``field``, a dotted name such as ``resources.nodes``, or empty for the whole body."""
+
+    field: str
+    message: str
+
+
+class InvalidSpec(ValueError):
+    """The spec was refused. ``problems`` has one entry for each bad field."""
+
+    def __init__(self, *problems: FieldError) -> None:
+        super().__init__("; ".join(f"{problem.field}: {problem.message}" for problem in problems))
+        self.problems = problems
+
+
+def section_of(info: FieldInfo) -> type[BaseModel] | None:
+    """Return the model of a field that is a section of the spec, even if it may be null. None for any other field."""
+    kinds = () if get_origin(info.annotation) is tuple else (info.annotation, *get_args(info.annotation))
+    return next((kind for kind in kinds if isinstance(kind, type) and issubclass(kind, BaseModel)), None)
+
+
+def problems(error: ValidationError, model: type[BaseModel] = JobSpec) -> list[FieldError]:
+    """Return an error for each bad field of ``model``, in order. At most MAX_PROBLEMS + 1, so that callers notice more."""
+    found: dict[str, FieldError] = {}
+    for item in error.errors(include_url=False):
+        path, info, section = _locate(item["loc"], model)
+        if path[:1] == ["secrets"] and not all(map(is_env_name, path[1:])):
+            path = path[:1]
+        context = item.get("ctx", {})
+        name = context.get("field") or ".".join(path)
+        short_of_bad_entries = item["type"] == "too_short" and any(other.startswith(f"{name}.") for other in found)
+        if name not in found and not short_of_bad_entries:  # each branch of a union reports the same field
+            found[name] = FieldError(name, _message(item, info, section))
+            if len(found) > MAX_PROBLEMS:
+                break
+    return list(found.values())
+
+
+def _locate(loc: tuple[int | str, ...], section: type[BaseModel]) -> tuple[list[str], FieldInfo | None, type[BaseModel]]:
+    """Return the path of a pydantic error without union tags, the field there, and the section that contains it."""
+    path: list[str] = []
+    for depth, part in enumerate(loc):
+        path.append(str(part))
+        info = section.model_fields.get(str(part))
+        if info is None:
+            return path, None, section
+        if get_origin(info.annotation) is tuple and (entry := get_args(info.annotation)[0]) is After and len(loc) > depth + 1:
+            below, inner_info, section = _locate(loc[depth + 2 :], entry)
+            return [*path, str(loc[depth + 1]), *below], inner_info or (None if below else info), section
+        if (inner := section_of(info)) is not None:
+            if depth + 1 == len(loc):
+                return path, info, section
+            section = inner
+            continue
+        if get_origin(info.annotation) in (tuple, dict):
+            path += [str(rest) for rest in loc[depth + 1 :] if rest != "[key]"]
+        return path, info, section
+    return path, None, section
+
+
+def _message(item: Any, info: FieldInfo | None, section: type[BaseModel]) -> str:
+    if item["type"] == "keepstep":
+        return str(item["msg"])
+    if item["type"] == "extra_forbidden":
+        return _describe_unknown_field(str(item["loc"][-1]), section)
+    if item["type"] in ("model_type", "model_attributes_type") and info is None:
+        return f"{'the job spec' if section is JobSpec else 'the body'} must be a mapping of fields"
+    return sentence(item, info.description if info is not None else None)
+
+
+def _describe_unknown_field(name: str, section: type[BaseModel]) -> str:
+    known = list(public_fields(section))
+    similar = get_close_matches(name[:MAX_COMPARED].lower(), known, n=1, cutoff=0.75)
+    similar = similar or _find_longer_names(name.lower(), section)
+    if similar:
+        return f"unknown field; did you mean `{similar[0]}`?"
+    return f"unknown field; known here: {', '.join(known) or 'none'}"
+
+
+def _find_longer_names(name: str, section: type[BaseModel]) -> list[str]:
+    """Return the dotted names of the fields in and below ``section`` that begin with the word ``name``."""
+    found = []
+    for field, info in public_fields(section).items():
+        if field == name or field.startswith(f"{name}_"):
+            found.append(field)
+        inner = section_of(info)
+        if inner is not None:
+            found += [f"{field}.{below}" for below in _find_longer_names(name, inner)]
+    return found
+
+
+def sentence(item: Any, allowed: str | None) -> str:
+    """Describe one pydantic error. ``allowed``: the description of the field, which states its limit."""
+    what = WHAT.get(item["type"], item["msg"])
+    show_value = item["type"] != "missing" and item["loc"][:1] != ("secrets",)  # never repeat a secret
+    given = f", got {_short(item['input'])}" if show_value else ""
+    return f"{what}{given}" + (f". Allowed: {allowed}" if allowed else "")
+
+
+def _short(value: object) -> str:
+    try:
+        text = ascii(value) if isinstance(value, str) else repr(value)
+    except (RecursionError, ValueError):  # nested too deeply, or a number with thousands of digits
+        return f"a {type(value).__name__} that is too large to show"
+    return text if len(text) <= 60 else f"{text[:57]}..."

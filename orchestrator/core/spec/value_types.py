@@ -1,0 +1,120 @@
+"""Types of single values in the job spec: labels, variables and secrets. PURE."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, StringConstraints, ValidationInfo
+from pydantic_core import PydanticCustomError
+
+from keepstep.command.command_line import words
+from keepstep.common.validation.invisible_characters import is_hidden
+from keepstep.frameworks.registry import FRAMEWORKS
+from keepstep.frameworks.site.sitecustomize import CALLBACKS_VARIABLE
+from keepstep.patches.patch import OPTIONAL_PATCHES_VARIABLE
+from keepstep.protocol.rank_config import ARRAY_VARIABLE, BACKGROUND_VARIABLE
+
+# Validation contexts: a submitted spec must have values for its secrets; a stored one may be older than some rules.
+SUBMITTED, STORED = {"submitted": True}, {"stored": True}
+
+MAX_TEXT_BYTES = 128 * 1024  # of a command or an environment: Linux's limit for one argument
+NO_VALUE = "has no value; give one, or use `keepstep submit`, which takes it from your environment"
+
+RESERVED_ENV = frozenset({
+    "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_NAME",
+    "ROLE_WORLD_SIZE", *(name for row in FRAMEWORKS.values() for name in row.reserved),
+})  # fmt: skip
+RESERVED_ENV_PREFIXES = ("KEEPSTEP_", "MASTER_", "TORCHELASTIC_", "RAY_")
+SETTABLE_ENV = (BACKGROUND_VARIABLE, ARRAY_VARIABLE, OPTIONAL_PATCHES_VARIABLE, CALLBACKS_VARIABLE)
+
+AnyNumber = Annotated[float, Field(allow_inf_nan=False)]
+# For the step of a checkpoint, where null means the latest one too.
+OrLatest = BeforeValidator(lambda step: None if step == "latest" else step, json_schema_input_type=int | Literal["latest"] | None)
+
+
+def refuse(message: str, field: str | None = None) -> PydanticCustomError:
+    """Return an error for a KeepStep rule. ``field``: dotted name of the bad field, if it is not the one being validated."""
+    return PydanticCustomError("keepstep", "{text}", {"text": message, "field": field})
+
+
+def refuse_invisible(value: object, info: ValidationInfo) -> object:
+    hidden = next(filter(is_hidden, value), None) if isinstance(value, str) else None
+    if hidden is not None and info.context != STORED:
+        raise refuse(f"contains the invisible character U+{ord(hidden):04X}; remove it")
+    return value
+
+
+Visible = BeforeValidator(refuse_invisible)  # for names and labels, so that two that look the same are the same
+LabelName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9]([A-Za-z0-9._/-]*[A-Za-z0-9])?$", max_length=63), Visible]
+LabelValue = Annotated[str, StringConstraints(pattern=r"^[^\x00-\x1f\x7f]*$", max_length=200), Visible]
+
+
+def _not_reserved(name: str) -> str:
+    if name in RESERVED_ENV or (name.startswith(RESERVED_ENV_PREFIXES) and name not in SETTABLE_ENV):
+        raise refuse("is set by KeepStep for each rank; remove it")
+    return name
+
+
+ENV_NAME, LONGEST_NAME = re.compile(r"^[A-Za-z_][A-Za-z0-9_]*$"), 256
+EnvName = Annotated[str, StringConstraints(pattern=ENV_NAME.pattern, max_length=LONGEST_NAME), AfterValidator(_not_reserved), Visible]
+
+
+def is_env_name(text: str) -> bool:
+    """Return whether ``text`` is a valid variable name. If a name under `secrets` is not, it may be a secret value by mistake."""
+    return len(text) <= LONGEST_NAME and ENV_NAME.fullmatch(text) is not None
+
+
+def _number_as_text(value: object) -> object:
+    return repr(value) if type(value) in (int, float) else value
+
+
+def _given(value: object) -> object:
+    if value is None:
+        raise refuse(NO_VALUE)
+    return _number_as_text(value)
+
+
+EnvValue = Annotated[str, BeforeValidator(_given, json_schema_input_type=str | float)]
+
+
+Argument = Annotated[
+    str, StringConstraints(pattern=r"^[^\x00]*$", max_length=200), BeforeValidator(_number_as_text, json_schema_input_type=str | float)
+]
+
+
+def _split(value: object) -> object:
+    if isinstance(value, str) and len(value) > MAX_TEXT_BYTES:  # splitting a long word takes quadratic time
+        raise refuse(f"has {len(value)} characters; at most {MAX_TEXT_BYTES} bytes are possible, put long text into a file")
+    try:
+        return words(value) if isinstance(value, str) else list(map(_number_as_text, value)) if isinstance(value, list | tuple) else value
+    except ValueError as error:
+        raise refuse(str(error)) from None
+
+
+_Written = Annotated[list[str | float], Field(min_length=1, max_length=1000)] | Annotated[str, Field(min_length=1)]
+Command = Annotated[
+    tuple[str, ...], Field(strict=False, min_length=1, max_length=1000), BeforeValidator(_split, json_schema_input_type=_Written)
+]
+
+
+def _secret_can_be_set(value: SecretStr | None, info: ValidationInfo) -> SecretStr | None:
+    if value is None:
+        if info.context == SUBMITTED:
+            raise refuse(NO_VALUE)
+        return None
+    text = value.get_secret_value()
+    if not text:
+        raise refuse("must not be empty; give it a value, or leave it out")
+    if "\0" in text:
+        raise refuse("must not contain NUL (\\u0000)")
+    if any("\ud800" <= c <= "\udfff" for c in text):
+        raise refuse("must be text in UTF-8")
+    return value
+
+
+Secret = Annotated[SecretStr | None, AfterValidator(_secret_can_be_set)]
+
+
+NAME_RULE = "1 to 63 lowercase letters, digits and . _ -, with a letter or digit first"
+ProjectName = Annotated[str, StringConstraints(pattern=r"^[a-z0-9][a-z0-9._-]*$", max_length=63)]

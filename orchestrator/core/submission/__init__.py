@@ -1,0 +1,1 @@
+"""PURE: completes and checks a new job: its defaults, its script and the data it needs."""

@@ -1,0 +1,93 @@
+"""References: which job needs which checkpoint, output, upload or bundle. PURE."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+
+from keepstep.client.transfer.upload_manifest import SCHEME
+from orchestrator.core.experiments.studies.compare import rivals
+from orchestrator.core.spec.inputs import JobOutput
+from orchestrator.core.spec.job_spec import JobSpec
+from workers.contract.messages import Origin
+
+ALL_CHECKPOINTS = "*"
+
+
+class ReferenceKind(StrEnum):
+    """The field of the spec that needs the data. It decides how long the reference holds."""
+
+    START_FROM = "start_from"  # until the job has its own checkpoint, or ends
+    INPUT = "inputs"  # until the job ends
+    STORAGE = "checkpoint.storage"  # until the job is deleted
+    BUNDLE = "bundle"  # until the job is deleted, because a retry runs the same code
+
+
+@dataclass(frozen=True)
+class DataReference:
+    """``source``: a job's id, ``upload://ID`` or a bundle's sha256. ``checkpoint``: the name of a checkpoint's folder in that job,
+    or ALL_CHECKPOINTS."""
+
+    kind: ReferenceKind
+    source: str
+    checkpoint: str = ""
+
+
+@dataclass(frozen=True)
+class DependentJob:
+    """A job whose reference still holds."""
+
+    id: str
+    project: str
+    kind: ReferenceKind
+
+
+def with_rivals(spec: JobSpec) -> Iterable[JobSpec]:
+    """Return the spec, and those that its study compares it with."""
+    return rivals(spec, spec.study).values() if spec.study else (spec,)
+
+
+def list_named_references(spec: JobSpec, origin: Origin | None) -> Iterator[DataReference]:
+    """Yield the references to data that a job names by id."""
+    if origin is not None and origin.job_id:
+        yield DataReference(ReferenceKind.START_FROM, origin.job_id, posixpath.basename(origin.url))
+    for each in with_rivals(spec):
+        if each.bundle is not None:
+            yield DataReference(ReferenceKind.BUNDLE, each.bundle)
+        for source in each.inputs.values():
+            if isinstance(source, JobOutput):
+                yield DataReference(ReferenceKind.INPUT, source.job)
+            elif source.startswith(SCHEME):
+                yield DataReference(ReferenceKind.INPUT, source)
+
+
+def list_paths(spec: JobSpec, origin: Origin | None) -> Iterator[tuple[ReferenceKind, str]]:
+    """Yield the paths and URLs that a job needs. Only storage knows whose data they lead to."""
+    if origin is not None and not origin.job_id:
+        yield ReferenceKind.START_FROM, origin.url
+    for each in with_rivals(spec):
+        if each.checkpoint.storage is not None:
+            yield ReferenceKind.STORAGE, each.checkpoint.storage
+        for source in each.inputs.values():
+            if isinstance(source, str) and not source.startswith(SCHEME):
+                yield ReferenceKind.INPUT, source
+
+
+def explain_missing_pin(job_id: str, state: str, step: int) -> str:
+    return (
+        f"job {job_id} is {state} and may remove this checkpoint before the new job reads it; "
+        f"pin it first: `keepstep checkpoints pin {job_id} {step}`"
+    )
+
+
+def explain_pruned_folder(job_id: str, state: str) -> str:
+    return (
+        f"job {job_id} is {state} and may remove checkpoints from this folder while the new job reads it; "
+        f"name a pinned checkpoint or another subfolder, or add `after: [{{job: {job_id}}}]`"
+    )
+
+
+def explain_unknown_job(ref: str, project: str | None) -> str:
+    return f"no job has the id or name {ref!r} in project {project}; `keepstep ls` lists them. A job of another project needs its id"

@@ -1,1 +1,0 @@
-"""What users can do with jobs: submit, cancel, retry, delete and so on."""

@@ -1,0 +1,263 @@
+"""The loop for sweeps and studies: observe, decide, save, act. It uses jobs from outside, so the reconciler never waits for it.
+
+- Only the server that holds the lease runs passes, and a pass may crash anywhere.
+- Reads from storage run in the background. One set's hanging storage does not hold up another.
+- Studies conclude in the background too, because what their trials wrote decides how long that takes.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
+from concurrent import futures
+from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
+
+from keepstep.reasons import Reason
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.experiments.decision import Moves, Roster, Score, Start
+from orchestrator.core.experiments.rule import decide
+from orchestrator.core.experiments.sweep import has_result
+from orchestrator.core.experiments.trials import Cluster, Trial
+from orchestrator.core.model.entities import Chain, Event, Job, Parent
+from orchestrator.core.model.experiment_state import Status
+from orchestrator.core.model.holds import hold
+from orchestrator.core.model.projects import Project
+from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.nodes.records import DAY
+from orchestrator.errors import Conflict, Forbidden, LeaseLost, NotFound, Refused, Unavailable
+from orchestrator.ports import Clock
+from orchestrator.services.event_log import log_events
+from orchestrator.services.jobs.drills import DrillService
+from orchestrator.services.jobs.results.costs import Costs
+from orchestrator.services.jobs.results.measurements import Measurements
+from orchestrator.services.jobs.service import Service
+from orchestrator.services.jobs.start_from import newest_sound
+from orchestrator.services.jobs.submission import new_job_id
+from workers.system.background import Calls, looping, start_thread
+
+_log = logging.getLogger(__name__)
+T = TypeVar("T")
+BUSY_S, IDLE_S = 0.5, 1.0  # between passes
+READ_S, SLOW_S = 0.05, 30.0  # how long a pass waits for a new read, and when the set says that it waits for storage
+READERS = 8  # per set
+Key = tuple[str, str]  # the job's id, and what is read
+Decision = tuple[Job, Moves]
+
+
+class _Reads:
+    """The reads of one set. A result stays as long as each pass asks for it. ``problem``: why one is missing."""
+
+    def __init__(self) -> None:
+        self._calls, self._reads, self._asked = Calls(READERS), dict[Key, tuple[float, futures.Future[Any]]](), set[Key]()
+        self.problem = ""
+
+    def begin_pass(self) -> None:
+        self._reads, self._asked, self.problem = {key: self._reads[key] for key in self._asked & self._reads.keys()}, set(), ""
+
+    def get(self, key: Key, read: Callable[[], T], *, once: bool = False) -> T | None:
+        """Return the result, or None until it is there. ``once``: read again next time."""
+        self._asked.add(key)
+        if key not in self._reads:
+            try:
+                self._reads[key] = time.monotonic(), self._calls.begin(read)
+            except TimeoutError:
+                return None
+            futures.wait([self._reads[key][1]], READ_S)
+        began, call = self._reads[key]
+        error = call.exception() if call.done() else None
+        if error is not None or (not call.done() and time.monotonic() - began > SLOW_S):
+            self.problem = f"it waits for storage, to read the results of {key[0]}: {error or 'no answer'}"
+        if call.done() and (time.monotonic() - began > IDLE_S if error else once):
+            del self._reads[key]
+        return call.result() if call.done() and error is None else None
+
+
+class _Conclusions:
+    """The decisions about studies whose trials have ended. Those of one user run one at a time."""
+
+    def __init__(self) -> None:
+        self._calls: dict[str, tuple[object, futures.Future[Decision]]] = {}
+        self._user_locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
+
+    def keep_only(self, job_ids: Collection[str]) -> None:
+        self._calls = {job_id: call for job_id, call in self._calls.items() if job_id in job_ids}
+
+    def get(self, job: Job, inputs: object, conclude: Callable[[], Decision]) -> Decision | None:
+        """Return the decision for ``inputs``, or None until it is there. Only new inputs start a new call, even after an error."""
+        lock = self._user_locks[job.user]
+
+        def run() -> Decision:
+            with lock:
+                return conclude()
+
+        used, call = self._calls.get(job.id, (None, None))
+        if call is None or (call.done() and used != inputs):
+            used, call = inputs, start_thread(run)
+            self._calls[job.id] = used, call
+            futures.wait([call], READ_S)
+        if used != inputs or not call.done():
+            return None
+        if error := call.exception():
+            raise RuntimeError("the conclusion failed") from error  # raising it again in each pass would grow its traceback
+        return call.result()
+
+
+class SetLoop:
+    """``fence`` returns this server's, or None unless it leads. ``wake`` starts a pass of the reconciler."""
+
+    def __init__(
+        self,
+        store: SqlStore,
+        service: Service,
+        drills: DrillService,
+        measurements: Measurements,
+        costs: Costs,
+        clock: Clock,
+        fence: Callable[[], int | None],
+        wake: threading.Event,
+    ) -> None:
+        self._store, self._service, self._measure, self._costs = store, service, measurements, costs
+        self._drills = drills
+        self._clock, self._fence, self._wake = clock, fence, wake
+        self._reads: dict[str, _Reads] = {}
+        self._conclusions = _Conclusions()
+        self._stopping, self._due = threading.Event(), threading.Event()
+        self.errors = 0
+
+    def running(self, wait_s: float) -> AbstractContextManager[None]:
+        return looping("sets", self._run, self._stop, wait_s)
+
+    def hurry(self) -> None:
+        """Start the next pass early, because a member has ended and the next one may start."""
+        self._due.set()
+
+    def _stop(self) -> None:
+        self._stopping.set()
+        self._due.set()
+
+    def once(self) -> bool:
+        """Run one pass if this server leads. Return whether any set is active. Raises Unavailable, LeaseLost."""
+        fence = self._fence()
+        sets = [] if fence is None else self._store.sets.open()
+        self._reads = {job.id: self._reads.get(job.id) or _Reads() for job in sets}
+        self._conclusions.keep_only({job.id for job in sets})
+        parents, projects = self._store.sets.parents(sets), self._store.projects.all() if sets else {}
+        for job in sets:
+            try:
+                self._advance(job, parents, projects, fence or 0)
+            except Conflict:
+                pass
+            except (Unavailable, LeaseLost):
+                raise
+            except Exception:
+                self.errors += 1
+                _log.exception("KeepStep cannot decide about this %s, and leaves it alone", job.kind, extra={"job": job.id})
+        return bool(sets)
+
+    def _run(self) -> None:
+        while not self._stopping.is_set():
+            began, busy = time.thread_time(), False
+            try:
+                busy = self.once()
+            except (Unavailable, LeaseLost) as error:
+                _log.warning("a pass over the sweeps and studies failed; retrying in %g s: %s", IDLE_S, error)
+            except Exception:
+                _log.exception("a pass over the sweeps and studies failed; retrying in %g s", IDLE_S)
+            rest_s = 4 * (time.thread_time() - began)  # the reconciler and the API share the interpreter
+            self._stopping.wait(rest_s)
+            self._due.wait(max(0.0, (BUSY_S if busy else IDLE_S) - rest_s))
+            self._due.clear()
+
+    def _advance(self, job: Job, parents: Mapping[str, Parent], projects: Mapping[str, Project], fence: int) -> None:
+        roster, now = self._observe(job), self._clock.now()
+        held = hold(job, {}, projects, now)
+        decide_set = partial(decide, job, roster, parents, held, now)
+        inputs = (job.version, held, roster.counts, set(roster.trials), roster.problem)
+        concludes = roster.trials and not roster.active
+        decision = self._conclusions.get(job, inputs, decide_set) if concludes else decide_set()
+        if decision is None:
+            return
+        decided, moves = decision
+        if decided.state is JobState.SUCCEEDED and decided.results_id != job.id:  # they are about the result that people will use
+            moves.events[:0] = [_inherited(job, event, now) for event in self._store.warnings([decided.results_id])[decided.results_id]]
+        if decided != job or moves.members or moves.starts or moves.promotions or moves.cancels or moves.events:
+            new = [self._member(decided, start, now) for start in moves.starts]
+            self._store.sets.save(decided, moves, new, fence)
+            log_events(*moves.events, *(event for _, event in new))
+            self._wake.set()
+        self._act(moves)
+
+    def _observe(self, job: Job) -> Roster:
+        sets, state, reads = self._store.sets, job.set_state, self._reads[job.id]
+        assert state is not None
+        reads.begin_pass()
+        roster = Roster(sets.counts(job.id))  # first, so that it never shows an end that the members do not
+        if state.ending is not None or job.desired is Desired.CANCEL or job.chain.awaits:
+            return roster
+        roster = replace(roster, active=sets.members(job.id, Status.ACTIVE))
+        roster = self._of_sweep(job, roster, reads) if job.spec.sweep else self._of_study(job, roster, reads)
+        return replace(roster, problem=reads.problem)
+
+    def _of_sweep(self, job: Job, roster: Roster, reads: _Reads) -> Roster:
+        sweep, state, sets = job.spec.sweep, job.set_state, self._store.sets
+        assert sweep is not None
+        assert state is not None
+        due, scores = sets.members(job.id, Status.DUE, sweep.max_parallel), dict[int, Score]()
+        for member, own in filter(has_result, roster.active):
+            if sweep.metric and own is not None:
+                score = reads.get((own.id, str(own.stop_at)), partial(self._measure.score, own, sweep.metric.name))
+                scores |= {} if score is None else {member.number: score}
+        is_idle = not (roster.active or due) and state.started == state.total
+        return replace(roster, due=due, scores=scores, everyone=sets.everyone(job.id) if is_idle else ())
+
+    def _of_study(self, job: Job, roster: Roster, reads: _Reads) -> Roster:
+        study, trials = job.spec.study, dict[str, Trial]()
+        assert study is not None
+        for member, own in self._store.sets.members(job.id):
+            if own is not None and own.state.final:
+                found = reads.get((own.id, "all"), partial(self._measure.ended, own, study.metric))
+                trials |= {} if found is None else {member.name: found}
+            elif own is not None:
+                read = partial(self._measure.curve, own, study.metric)
+                curve = reads.get((own.id, "curve"), read, once=True) if study.until is not None and own.step else None
+                trials[member.name] = replace(self._measure.running(own), curve=curve or ())
+        if roster.active:
+            return replace(roster, trials=trials)
+        now = self._clock.now()
+        return replace(roster, trials=trials, cluster=Cluster(*self._store.ledger.failures(now - 30 * DAY, now), self._costs.currency))
+
+    def _member(self, job: Job, start: Start, now: float) -> tuple[Job, Event]:
+        old, origin = start.follows, job.origin if start.spec.start_from or job.spec.sweep else None
+        if old is not None:
+            origin = newest_sound(old, self._store.checkpoints(old.id, 200, None)[0]) or old.origin
+        chosen = tuple(name for name in job.chosen if name != "name") if job.spec.sweep else ()
+        made = Job(
+            new_job_id(), start.spec.name, start.spec, JobState.PENDING, str(Reason.SUBMITTED), "waiting for the scheduler", now,
+            parent=old.id if old else None, origin=origin, project=job.project, user=job.user, chain=Chain(winners=job.chain.winners),
+            member_of=job.id, stop_at=start.stop_at, chosen=chosen,
+        )  # fmt: skip
+        where = "" if origin is None else f"; starts from the checkpoint of step {origin.step} of {origin.source}"
+        return made, Event(made.id, now, str(Reason.SUBMITTED), f"submitted by {job.kind} {job.id}{where}")
+
+    def _act(self, moves: Moves) -> None:
+        """The next pass repeats what the job's state has overtaken."""
+        service = self._service
+        for job_id, desired in moves.requests.items():
+            with suppress(Refused, NotFound, Forbidden):
+                if desired is Desired.CANCEL:
+                    service.cancel(job_id, force=True)
+                else:
+                    (service.resume if desired is Desired.RUN else service.suspend)(job_id)
+        for job_id, rank in moves.kills.items():
+            with suppress(Refused, NotFound):
+                self._drills.drill(job_id, "kill", rank)
+
+
+def _inherited(job: Job, warning: Event, now: float) -> Event:
+    return Event(job.id, now, warning.reason, f"in its best member, {warning.job_id}: {warning.message}", warning.source)

@@ -1,1 +1,0 @@
-"""Gets saved notices to the targets that operators set. ``orchestrator.core.notices`` decides what is reported."""

@@ -1,1 +1,0 @@
-"""Use cases about users, tokens, projects and the audit log."""

@@ -1,0 +1,1 @@
+"""Manages users, tokens and projects, and what each of them owns."""

@@ -1,0 +1,81 @@
+"""Who may use a bundle or an upload: whoever sent it, and the projects whose jobs have used it.
+
+Their names come from their content, and appear in logs and chats. So knowing a name is not enough. Nor is an upload's manifest:
+until users have sent every part, they are only senders, who may continue the upload but not use it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from keepstep.client.transfer.upload_manifest import SCHEME
+from orchestrator.adapters.db.repositories.projects import SqlProjects
+from orchestrator.core.access.permissions import Permission
+from orchestrator.core.spec.job_spec import JobSpec
+from orchestrator.errors import Forbidden
+from orchestrator.principal import OnBehalf
+
+SENDER = "sender:"
+
+
+def uploads_of(spec: JobSpec) -> dict[str, str]:
+    """Return the ids of the uploads among a job's inputs, by the name of the input."""
+    return {name: url.removeprefix(SCHEME) for name, url in spec.inputs.items() if isinstance(url, str) and url.startswith(SCHEME)}
+
+
+class Ownership(OnBehalf):
+    """An item is the sha256 of a bundle or the id of an upload. Every method can raise Unavailable."""
+
+    def __init__(self, store: SqlProjects) -> None:
+        self._store = store
+
+    def _identities(self, permission: Permission) -> set[str] | None:
+        projects = self.principal.reach(permission)
+        return None if projects is None else {f"user:{self.principal.user}", *(f"project:{name}" for name in projects)}
+
+    def sent(self, item: str) -> None:
+        """Note that the principal has proved to have the content."""
+        if self._identities(Permission.RUN) is not None:
+            self._store.add_owner([item], f"user:{self.principal.user}")
+
+    @property
+    def _sender(self) -> str:
+        return SENDER + self.principal.user
+
+    def began(self, upload_id: str) -> None:
+        """Note that the principal has sent the manifest of an upload."""
+        if not self.may_use(upload_id):
+            self._store.add_owner([upload_id], self._sender)
+
+    def may_send(self, upload_id: str) -> bool:
+        return self.may_use(upload_id) or self._sender in self._store.owners(upload_id)
+
+    def unproven_sender(self, upload_id: str) -> str | None:
+        """Return the user's name if they must still prove that they have the upload's content."""
+        return None if self.may_use(upload_id) else self.principal.user
+
+    def used_by(self, spec: JobSpec, project: str) -> None:
+        self._store.add_owner(filter(None, (spec.bundle, *uploads_of(spec).values())), f"project:{project}")
+
+    def may_use(self, item: str) -> bool:
+        own = self._identities(Permission.RUN)
+        return own is None or not own.isdisjoint(self._store.owners(item))
+
+    def visible(self) -> Collection[str] | None:
+        """Return the items that the principal may see; None: all."""
+        own = self._identities(Permission.VIEW)
+        return None if own is None else self._store.items_of({*own, self._sender})
+
+    def require_sole(self, item: str, is_complete: bool) -> None:
+        """Raises Forbidden if the item also belongs to others. A mere sender can neither delete a complete upload nor prevent that."""
+        own = self._identities(Permission.RUN)
+        if own is None:
+            return
+        others = self._store.owners(item) - own - {self._sender}
+        if is_complete:
+            others = {owner for owner in others if not owner.startswith(SENDER)}
+        if others or (is_complete and not self.may_use(item)):
+            raise Forbidden(f"{item} also belongs to other users or projects, so only an admin may delete it")
+
+    def forget(self, item: str) -> None:
+        self._store.forget([item])

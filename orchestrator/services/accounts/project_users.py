@@ -1,0 +1,136 @@
+"""Chooses the Unix user of each project's jobs.
+
+A project gets a uid once someone other than an admin may run code in it, and keeps it. All its jobs then use that uid, also an admin's,
+because they share files and every member can run commands in them.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import replace
+
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.storage.access import open_passages, share_by_name
+from orchestrator.core.access.isolation import shared_projects
+from orchestrator.core.access.permissions import FIRST_ADMIN, UserRole
+from orchestrator.core.lifecycle.group_spec import Roots, storage_url
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.projects import Project
+from orchestrator.core.model.states import JobState
+from orchestrator.errors import Unavailable
+from orchestrator.principal import SERVER
+from workers.contract.group_spec import GroupSpec, UnixUser
+from workers.storage.folders import local_path
+
+
+class ProjectUsers:
+    """``uids``: the range for new projects. ``isolate_admins``: every project gets one with its first job.
+
+    Every method can raise Unavailable."""
+
+    def __init__(self, store: SqlStore, roots: Roots, uids: range, isolate_admins: bool = False) -> None:
+        self._store = store
+        self._roots = roots
+        self._uids = uids
+        self._isolate_admins = isolate_admins
+
+    def assign_uids(self) -> None:
+        """Give a uid to each project whose members need one, as far as the range lasts."""
+        projects = list(self._store.projects.all().values())
+        for project in shared_projects(projects, self._store.people.users()):
+            if project.uid is None:
+                self._store.projects.assign_uid(project.name, self._uids)
+
+    def choose_user(self, job: Job) -> UnixUser | None:
+        """Return the Unix user of a job, and give its project a uid if it needs one. None: the job may run as root."""
+        project = self._store.projects.all().get(job.project) or Project(job.project)
+        uid = project.uid
+        needs_uid = uid is not None or self._isolate_admins or self._has_other_authors(job, project)
+        if needs_uid and uid is None:
+            uid = self._store.projects.assign_uid(project.name, self._uids)
+        gets_folder = self._is_in_storage(job)
+        if project.unix_user is not None:
+            return UnixUser(project.unix_user, gets_folder)
+        if not needs_uid:
+            return None
+        # With a root server, Ray's token leads from any node to root.
+        optional = os.geteuid() != 0 and not self._isolate_admins
+        if uid is None:
+            refusal = f"all {len(self._uids)} uids of the setting project_uids are used; ask an admin to widen that range"
+            return UnixUser("", gets_folder, optional=optional, refusal=refusal)
+        return UnixUser(f"keepstep-{uid}", gets_folder, uid, optional)
+
+    def with_user(self, spec: GroupSpec) -> GroupSpec:
+        """Return the spec with its job's Unix user and its parent's folder, and let that user read the job's code and uploads."""
+        job = self._find_job(spec.job_id)
+        if job is None:
+            raise Unavailable(f"job {spec.job_id} was deleted")
+        spec = self._limit_trust(spec, job)
+        user = self.choose_user(job)
+        if user is None:
+            return spec
+        if not user.optional:
+            self._share_code(spec)
+        return replace(spec, unix_user=replace(user, earlier_folders=self._earlier_folders(spec, job)))
+
+    def _limit_trust(self, spec: GroupSpec, job: Job) -> GroupSpec:
+        """Keep the job from taking code from another user. A job's folder names its image and packages, and may hold pickles."""
+        origin = spec.origin
+        if origin and origin.job_id and not self._find_trusted_job(origin.job_id, job.project):
+            origin = replace(origin, is_of_other_project=True)
+        return replace(spec, origin=origin, parent_url=self._find_parent_folder(job))
+
+    def _find_parent_folder(self, job: Job) -> str | None:
+        parent = self._find_trusted_job(job.parent, job.project)
+        if parent is None:
+            return None
+        starts_there = job.origin is not None and job.origin.job_id == parent.id
+        if parent.spec.checkpoint.storage != job.spec.checkpoint.storage and not starts_there:
+            return None  # the old storage may be why it failed
+        return self._roots.folder_of(parent)
+
+    def _find_trusted_job(self, job_id: str | None, project: str) -> Job | None:
+        """Return a job, unless its folder belongs to the Unix user of another project."""
+        source = self._find_job(job_id)
+        if source is None or source.project == project:
+            return source
+        other = self._store.projects.all().get(source.project)
+        return source if other and other.uid is None and other.unix_user is None else None
+
+    def _has_other_authors(self, job: Job, project: Project) -> bool:
+        """Return whether someone other than an admin may run jobs in the project, or has submitted this job or one that it retries."""
+        users = self._store.people.users()
+        if shared_projects([project], users):
+            return True
+        admins = {FIRST_ADMIN, *(user.name for user in users if user.role is UserRole.ADMIN)}
+        source: Job | None = job
+        while source is not None and source.user in admins:
+            source = self._find_job(source.member_of or source.parent)
+        return source is not None
+
+    def _share_code(self, spec: GroupSpec) -> None:
+        uploads = [given.url for given in spec.inputs if given.kind == "upload"]
+        with suppress(OSError):  # the job then fails with the path that it cannot open
+            open_passages(self._roots.jobs.rpartition("/")[0])
+            for url in filter(None, (spec.bundle_url, *uploads)):
+                share_by_name(url)
+
+    def _earlier_folders(self, spec: GroupSpec, job: Job) -> tuple[str, ...]:
+        """Return the folders of the project's other jobs that this one reads. They may date from before the project had its user."""
+        urls = [spec.parent_url, spec.origin.url if spec.origin else None, *(given.url for given in spec.inputs)]
+        prefix = f"{self._roots.jobs}/"
+        ids = {url.removeprefix(prefix).partition("/")[0] for url in urls if url and url.startswith(prefix)}
+        folders = []
+        for source in filter(None, map(self._find_job, sorted(ids))):
+            at_rest = source.state.final or source.state is JobState.SUSPENDED  # else root may still run the code in it
+            if at_rest and source.project == job.project and self._is_in_storage(source):
+                folders.append(prefix + source.id)
+        return tuple(folders)
+
+    def _is_in_storage(self, job: Job) -> bool:
+        url = storage_url(job.id, job.spec, self._roots)
+        return url == f"{self._roots.jobs}/{job.id}" and local_path(url) is not None
+
+    def _find_job(self, job_id: str | None) -> Job | None:
+        return self._store.queries(SERVER).job(job_id) if job_id else None

@@ -1,0 +1,27 @@
+"""Copies events of jobs and nodes to the server's log."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from keepstep.reasons import mark_source
+from orchestrator.core.model.entities import Event
+from orchestrator.core.nodes.records import NodeEvent
+
+_log = logging.getLogger(__name__)
+
+
+def log_events(*events: Event) -> None:
+    """Log events. Call this after they are saved."""
+    for event in events:
+        about = {"job": event.job_id, "attempt": event.attempt, "generation": event.generation, "rank": event.rank, "reason": event.reason}
+        _log.info("%s", mark_source(event.message, event.source), extra=about)
+
+
+def log_node_events(events: Iterable[NodeEvent]) -> None:
+    """Log events. Call this after they are saved."""
+    for event in events:
+        _log.info(
+            "%s: %s", event.node or "cluster", event.message, extra={"node": event.node, "reason": event.reason, "actor": event.actor}
+        )

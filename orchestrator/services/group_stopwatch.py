@@ -1,0 +1,81 @@
+"""Measures how long this server has observed each group in its current state, with the monotonic clock.
+
+Deadlines use these durations instead of saved times: the clocks of two servers may differ, and time without a server or without Ray must
+not count, because no request could reach the group.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+
+from orchestrator.core.model.entities import Attempt, GroupView, Presence
+from orchestrator.core.model.states import AttemptState
+
+Key = tuple[str, int]
+LONGEST_S = 10.0  # the most that counts between two observations; if more time passed, this server was suspended
+BREAK_S = 30.0  # a longer time between two observations is a break in watching
+
+
+@dataclass(frozen=True)
+class _Seen:
+    at: float
+    state: AttemptState
+    in_state_s: float = 0.0
+    absent_s: float | None = None  # None: not absent
+    watched_s: float = 0.0
+    unknown: bool = False
+
+
+class Stopwatch:
+    def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
+        self._monotonic = monotonic
+        self._seen: dict[Key, _Seen] = {}
+        self._fence: int | None = None
+
+    def time(self, views: Mapping[Key, GroupView], attempts: Mapping[str, Attempt], fence: int | None) -> dict[Key, GroupView]:
+        """Return the views of a new look with their durations. A new ``fence`` resets them, because another server may have led."""
+        now = self._monotonic()
+        before = self._seen if fence == self._fence else {}
+        seen = {key: _next(before.get(key), view, attempts[key[0]].state, now) for key, view in views.items()}
+        self._seen, self._fence = seen, fence  # at once, for several may look at a time
+        return {key: _timed(view, seen[key]) for key, view in views.items()}
+
+
+def _timed(view: GroupView, seen: _Seen) -> GroupView:
+    absence = view.absence
+    if absence is not None and seen.absent_s is not None:
+        absence = replace(absence, for_s=seen.absent_s)
+    return replace(view, in_state_s=seen.in_state_s, absence=absence, watched_s=seen.watched_s)
+
+
+def _next(last: _Seen | None, view: GroupView, state: AttemptState, now: float) -> _Seen:
+    absent, unknown = view.presence is Presence.ABSENT, view.presence is Presence.UNKNOWN
+    if last is None:
+        return _Seen(now, state, absent_s=0.0 if absent else None, unknown=unknown)
+    passed_s = min(now - last.at, LONGEST_S)
+    in_state_s = last.in_state_s + (passed_s if view.presence is not Presence.UNKNOWN else 0.0) if state is last.state else 0.0
+    absent_s = None if not absent else 0.0 if last.absent_s is None else last.absent_s + passed_s
+    watched_s = 0.0 if last.unknown or now - last.at > BREAK_S else last.watched_s + now - last.at
+    return _Seen(now, state, in_state_s, absent_s, watched_s, unknown)
+
+
+class RemoteClock:
+    """Computes the age of times that another machine reports. Its clock may differ: the smallest age ever seen counts as zero."""
+
+    def __init__(self) -> None:
+        self._reported: float | None = None
+        self._moves = False
+        self._offset = math.inf
+
+    def age(self, reported: float | None, now: float) -> float | None:
+        """Return the age of ``reported`` in seconds. ``now``: this machine's clock."""
+        if reported is None:
+            return None
+        self._moves = self._moves or self._reported not in (None, reported)
+        self._reported = reported
+        self._offset = min(self._offset, now - reported)
+        # Until the reported time has changed once, assume that both clocks agree.
+        return now - reported - (self._offset if self._moves else min(self._offset, 0.0))

@@ -1,0 +1,113 @@
+"""What users do with a job's checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from keepstep.reasons import EventReason
+from orchestrator.adapters.db.repositories.queries import JobQueries
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
+from orchestrator.core.model.entities import Checkpoint, Event, Job
+from orchestrator.errors import NotFound, Refused
+from orchestrator.ports import Archive, Clock
+from orchestrator.principal import OnBehalf
+from orchestrator.services.jobs.checkpoint_inventory import Inventory
+from orchestrator.services.jobs.references import DataReferences
+from orchestrator.services.jobs.service import Service
+from orchestrator.services.jobs.start_from import NEWEST, newest_sound, no_checkpoint
+from workers.contract.messages import CheckpointCheck
+
+T = TypeVar("T")
+
+
+class CheckpointService(OnBehalf):
+    """Finds, verifies, pins and downloads checkpoints."""
+
+    def __init__(
+        self,
+        jobs: Service,
+        references: DataReferences,
+        store: SqlStore,
+        clock: Clock,
+        stored: StoredCheckpoints,
+        inventory: Inventory,
+    ) -> None:
+        self._jobs = jobs
+        self._references = references
+        self._store = store
+        self._clock = clock
+        self._stored = stored
+        self._inventory = inventory
+
+    @property
+    def _queries(self) -> JobQueries:
+        return self._store.queries(self.principal)
+
+    def latest_step(self, job: Job) -> int:
+        """Return the step of the newest checkpoint that is neither damaged nor ruined by NaN. Raises NotFound ``checkpoint_not_found``."""
+        checkpoints, _ = self._queries.checkpoints(job.results_id, NEWEST, None)
+        newest_by_step: dict[int, Checkpoint] = {}
+        for checkpoint in checkpoints:
+            newest_by_step.setdefault(checkpoint.step, checkpoint)  # the one that the step's number means
+        newest = newest_sound(job, list(newest_by_step.values()))
+        if newest is None:
+            raise NotFound("checkpoint_not_found", f"job {job.id} has no intact checkpoint; `keepstep checkpoints {job.id}` lists all")
+        return newest.step
+
+    def checkpoint(self, ref: str, step: int) -> Checkpoint:
+        """Return the newest checkpoint of a step. Raises NotFound ``job_not_found``, ``checkpoint_not_found``."""
+        job = self._jobs.job(ref)
+        found = self._queries.checkpoint(job.results_id, step)
+        if found is None:
+            raise NotFound("checkpoint_not_found", no_checkpoint(job, step))
+        return found
+
+    def verify_checkpoint(self, ref: str, step: int) -> Checkpoint:
+        """Read every byte of a checkpoint and save the result. Raises NotFound."""
+        known = self.checkpoint(ref, step)
+        problem = self._stored.verify(known.url)
+        if problem is not None:  # retention may have removed it meanwhile
+            self._inventory.refresh(self._jobs.job(known.job_id))
+            if self.checkpoint(known.job_id, step).url != known.url:  # replaced by a newer one
+                return self.verify_checkpoint(known.job_id, step)
+        self._store.save_check(known.job_id, CheckpointCheck(known.url, self._clock.now(), problem))
+        if problem is not None and known.problem is None:
+            text = f"the checkpoint of step {step} ({known.url}) is damaged: {problem}"
+            self._jobs.note(self._jobs.job(known.job_id), Event(known.job_id, self._clock.now(), str(EventReason.STATE_UNUSABLE), text))
+        return self.checkpoint(known.job_id, step)
+
+    def pin_checkpoint(self, ref: str, step: int, pinned: bool) -> Checkpoint:
+        """Pin a checkpoint, so that retention keeps it, or unpin it.
+
+        Raises NotFound, Refused ``checkpoint_damaged``, ``checkpoint_in_use``, ``input_in_use``."""
+        known = self.checkpoint(ref, step)
+        if pinned and not _ask_storage(known, self._stored.pin):
+            raise NotFound("checkpoint_not_found", f"the checkpoint of step {step} is no longer in storage; retention has removed it")
+        if not pinned:
+            self._references.begin_unpin(known)
+            _ask_storage(known, self._stored.unpin)
+        if pinned != (known.pinned_at is not None):
+            now = self._clock.now()
+            if not self._store.save_pin(known.job_id, known.url, now if pinned else None):
+                raise NotFound("checkpoint_not_found", f"job {known.job_id} is being deleted, with its checkpoints")
+            text = "is pinned, so KeepStep will not remove it" if pinned else "is no longer pinned"
+            self._jobs.note(
+                self._jobs.job(known.job_id),
+                Event(known.job_id, now, str(EventReason.PIN_CHANGED), f"the checkpoint of step {step} {text}"),
+            )
+        return self.checkpoint(known.job_id, step)
+
+    def checkpoint_archive(self, ref: str, step: int) -> tuple[Checkpoint, Archive]:
+        """Return a checkpoint and its files as a tar. Raises NotFound, Refused ``checkpoint_damaged``."""
+        known = self.checkpoint(ref, step)
+        return known, _ask_storage(known, self._stored.archive)
+
+
+def _ask_storage(checkpoint: Checkpoint, ask: Callable[[str], T]) -> T:
+    """Call ``ask`` with the URL of a checkpoint. Raises Refused if the checkpoint is damaged."""
+    try:
+        return ask(checkpoint.url)
+    except ValueError as error:
+        raise Refused("checkpoint_damaged", f"the checkpoint of step {checkpoint.step} cannot be read: {error}") from error

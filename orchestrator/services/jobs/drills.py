@@ -1,0 +1,80 @@
+"""Injects real faults into running jobs, so that users can test their recovery."""
+
+from __future__ import annotations
+
+import threading
+
+from keepstep.reasons import EventReason
+from keepstep.schemas.drills import Fault
+from orchestrator.adapters.db.repositories.queries import JobQueries
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.lifecycle.report_validation import validate_answer
+from orchestrator.core.model.entities import Event, Job, attempt_source
+from orchestrator.core.model.states import Desired, JobState
+from orchestrator.errors import Refused
+from orchestrator.ports import Clock, Groups
+from orchestrator.principal import OnBehalf
+from orchestrator.services.jobs.references import DataReferences
+from orchestrator.services.jobs.service import Service, with_ranks
+from orchestrator.services.jobs.start_from import NEWEST
+from workers.checkpoint.damage import NEWEST_IS_PINNED
+
+
+class DrillService(OnBehalf):
+    """Passes a drill to a job's group and records it. ``wake`` starts the next reconciler pass."""
+
+    def __init__(
+        self,
+        jobs: Service,
+        references: DataReferences,
+        store: SqlStore,
+        clock: Clock,
+        groups: Groups,
+        wake: threading.Event,
+    ) -> None:
+        self._jobs = jobs
+        self._references = references
+        self._store = store
+        self._clock = clock
+        self._groups = groups
+        self._wake = wake
+
+    @property
+    def _queries(self) -> JobQueries:
+        return self._store.queries(self.principal)
+
+    def drill(self, ref: str, fault: Fault, rank: int) -> str:
+        """Inject a real fault into a running job. Return a sentence that says what was done.
+
+        Raises NotFound, Refused ``job_not_running``, ``rank_out_of_range``, ``drill_not_possible``, ``ambiguous_name``,
+        ``checkpoint_in_use``, ``input_in_use``.
+        """
+        job = with_ranks(self._jobs.one(ref))
+        if job.state is not JobState.RUNNING or job.desired is not Desired.RUN:
+            raise Refused("job_not_running", f"job {job.id} is {job.state}; a drill needs a job that is RUNNING")
+        world_size = job.spec.resources.world_size
+        if not 0 <= rank < world_size:
+            raise Refused("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {world_size - 1}, not {rank}")
+        if fault == "corrupt_checkpoint":
+            self._protect_newest_checkpoint(job)
+        try:
+            done: str = validate_answer(str, self._groups.drill(job.id, job.attempt, fault, rank))
+        except ValueError as error:
+            raise Refused("drill_not_possible", str(error)) from error
+        source = attempt_source(job.attempt)
+        self._jobs.note(
+            job, Event(job.id, self._clock.now(), str(EventReason.DRILL_INJECTED), done, source, attempt=job.attempt, rank=rank)
+        )
+        self.principal.audit(detail=f"drill {fault} on rank {rank}")  # instead of the job's answer
+        self._wake.set()
+        return done
+
+    def _protect_newest_checkpoint(self, job: Job) -> None:
+        """Raise Refused if a drill would damage a needed or pinned checkpoint. Coordinators check the pin too, except those of 0.2."""
+        checkpoints, _ = self._queries.checkpoints(job.id, NEWEST, None)
+        newest = next((checkpoint for checkpoint in checkpoints if checkpoint.problem is None), None)
+        if newest is None:
+            return
+        self._references.refuse_damage(newest)
+        if newest.pinned_at is not None:
+            raise Refused("drill_not_possible", NEWEST_IS_PINNED)

@@ -1,0 +1,40 @@
+"""Tells a submitter at once if no node can run the job. Reads the saved nodes, so a submit never waits for Ray."""
+
+from __future__ import annotations
+
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.model.entities import Node
+from orchestrator.core.model.resources import need_per_node
+from orchestrator.core.placement.node_capacity import idle_pool
+from orchestrator.core.scheduling.explanations import never_fits
+from orchestrator.core.scheduling.outcomes import Waiting
+from orchestrator.core.scheduling.pool import Pool
+from orchestrator.core.spec.sections import Resources
+from orchestrator.ports import Clock
+
+FRESH_S = 5.0  # so that a burst of submits reads the nodes once
+
+
+class KnownNodes:
+    def __init__(self, store: SqlStore, clock: Clock) -> None:
+        self._store, self._clock = store, clock
+        self._read: tuple[float, Pool] = 0.0, Pool(())
+
+    def all(self) -> list[Node]:
+        """Return the saved nodes, including those that have left."""
+        return [worker for record in self._store.nodes.records().values() for worker in record.workers]
+
+    def labels(self, resources: Resources) -> set[tuple[tuple[str, str], ...]]:
+        """Return the labels of each kind of node that could run a job."""
+        pool = idle_pool(self.all())
+        return {tuple(sorted(pool.node(node).labels.items())) for node in pool.usable(need_per_node(resources), 1)}
+
+    def never_fit(self, resources: Resources) -> Waiting | None:
+        """Return why the nodes cannot run a job; None if they can, or if the server has not seen any yet. Raises Unavailable."""
+        (at, pool), now = self._read, self._clock.now()
+        if abs(now - at) < FRESH_S and never_fits(resources, pool) is None:
+            return None
+        nodes = self.all()
+        pool = idle_pool(nodes)
+        self._read = now, pool
+        return never_fits(resources, pool) if nodes else None

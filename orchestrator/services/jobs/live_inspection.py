@@ -1,0 +1,111 @@
+"""Looks into a running job: the stacks of its ranks, and commands beside them.
+
+The server keeps nothing about a command. Its id says where it runs, so that any server can pass on its input and output.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import shlex
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import zip_longest
+from typing import Annotated, Any
+
+from keepstep.protocol.sanitizing import Limits, escape_text
+from keepstep.reasons import EventReason
+from orchestrator.core.access.permissions import Permission
+from orchestrator.core.lifecycle.report_validation import validate_answer
+from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.model.states import JobState
+from orchestrator.errors import NotFound, Refused
+from orchestrator.ports import Clock, Groups
+from orchestrator.services.jobs.service import Service, with_ranks
+from workers.contract.execs import ExecInput, ExecOrder, ExecOutput, Terminal
+
+_EXEC_ID = re.compile(r"([0-9]{1,9})-([0-9]{1,9})-([0-9a-f]{32})")  # attempt, node, token
+_WITH_RANKS = (JobState.STARTING, JobState.RUNNING, JobState.RECOVERING)
+RECORDED = 2000  # characters of a command in its event
+LongText = Annotated[str, Limits(4 << 20)]
+
+
+class Live:
+    """Acts for the principal of ``service``. Calls about an open command raise NotFound ``exec_not_found``."""
+
+    def __init__(self, service: Service, groups: Groups, clock: Clock) -> None:
+        self._service, self._groups, self._clock = service, groups, clock
+
+    def stacks(self, ref: str) -> dict[str, list[int]]:
+        """Return each stack with the ranks that have it. Raises NotFound, Refused ``job_not_running``, ``ambiguous_name``."""
+        job, merged = self._running(ref), dict[str, list[int]]()
+        with _refusing(lambda why: Refused("job_not_running", why)):
+            stacks = validate_answer(dict[int, LongText], self._groups.stacks(job.id, job.attempt))
+            for rank, text in sorted(stacks.items()):
+                merged.setdefault(text, []).append(rank)
+        return merged
+
+    def open(self, ref: str, rank: int, command: Sequence[str], terminal: Terminal | None) -> tuple[Job, str]:
+        """Record a command, and return the job and the command's id. It starts with the first ``read`` or ``write``.
+
+        Raises like ``stacks``, and Refused ``rank_out_of_range``, ``exec_not_possible``."""
+        job, token = self._running(ref), secrets.token_hex(16)
+        if rank >= job.spec.resources.world_size:
+            raise Refused("rank_out_of_range", f"rank: job {job.id} has ranks 0 to {job.spec.resources.world_size - 1}, not {rank}")
+        by_admin = self._service.principal.may(Permission.ADMINISTER)
+        with _refusing(lambda why: Refused("exec_not_possible", why)):
+            answer = self._groups.open_exec(job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal, by_admin))
+            node, masked = validate_answer(tuple[int, LongText], answer)
+            if not _is_masked_form(shlex.split(masked), command):  # the event and the audit log show it as the user's
+                raise ValueError("the job answered with another command than yours, so KeepStep did not start it")
+        what = f"ran a command beside rank {rank}: {masked[:RECORDED]}" if command else f"opened a shell beside rank {rank}"
+        text = f"{self._service.principal.who} {what}" + (f" ({len(masked) - RECORDED} more characters)" if len(masked) > RECORDED else "")
+        self._service.note(job, Event(job.id, self._clock.now(), str(EventReason.EXEC_STARTED), text, attempt=job.attempt, rank=rank))
+        self._service.principal.audit(
+            detail=f"{self._service.principal.who} ran a command beside rank {rank}: {masked}" if command else text
+        )
+        return job, f"{job.attempt}-{node}-{token}"
+
+    def write(self, ref: str, exec_id: str, given: ExecInput) -> int:
+        """Pass on input. Return how many bytes the command has accepted since its start."""
+        accepted: int = self._call(int, ref, exec_id, "write_exec", given)
+        return accepted
+
+    def read(self, ref: str, exec_id: str, number: int) -> ExecOutput:
+        output: ExecOutput = self._call(ExecOutput, ref, exec_id, "read_exec", number)
+        return output
+
+    def end(self, ref: str, exec_id: str) -> None:
+        self._call(None, ref, exec_id, "end_exec")
+
+    def _call(self, answer_type: type | None, ref: str, exec_id: str, method: str, *arguments: object) -> Any:
+        job, place = self._service.job(ref), _EXEC_ID.fullmatch(exec_id)
+        if place is None:
+            raise NotFound("exec_not_found", f"job {job.id} has no command with the id {exec_id!r}; use the id that you got at its start")
+        with _refusing(lambda why: NotFound("exec_not_found", why)):
+            answer = self._groups.call_exec(job.id, int(place[1]), int(place[2]), method, place[3], *arguments)
+            return answer_type and validate_answer(answer_type, answer)
+
+    def _running(self, ref: str) -> Job:
+        job = with_ranks(self._service.one(ref))
+        if job.state not in _WITH_RANKS:
+            raise Refused("job_not_running", f"job {job.id} is {job.state}, so it has no running ranks; `keepstep get {job.id}` says why")
+        return job
+
+
+def _is_masked_form(masked: Sequence[str], command: Sequence[str]) -> bool:
+    """Return whether each masked argument consists of stars and characters of the real one, in their order."""
+    for shown, argument in zip_longest(masked, command, fillvalue=""):
+        remaining = iter(escape_text(argument))
+        if not all(character in remaining for character in shown.replace("*", "")):
+            return False
+    return len(masked) == len(command)
+
+
+@contextmanager
+def _refusing(refusal: Callable[[str], Exception]) -> Iterator[None]:
+    """Turn the refusal of a group into the server's."""
+    try:
+        yield
+    except ValueError as error:
+        raise refusal(str(error)) from error

@@ -1,0 +1,206 @@
+"""Finds out whose data the paths of a job lead to, and refuses to give up data that a job needs."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache
+from pathlib import Path
+
+from keepstep.client.transfer.upload_manifest import SCHEME
+from keepstep.snapshot.formats.checkpoint_format import FOLDER, parse_name
+from orchestrator.adapters.db.repositories.references import JobDefinition
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.access.permissions import Permission
+from orchestrator.core.lifecycle.group_spec import Roots, storage_url
+from orchestrator.core.model.entities import Checkpoint
+from orchestrator.core.spec.errors import FieldError, InvalidSpec
+from orchestrator.core.spec.job_spec import JOB_ID, JobSpec
+from orchestrator.core.submission.references import (
+    ALL_CHECKPOINTS,
+    DataReference,
+    DependentJob,
+    ReferenceKind,
+    list_named_references,
+    list_paths,
+)
+from orchestrator.errors import Refused, Unavailable
+from orchestrator.principal import SERVER, OnBehalf
+from orchestrator.services.jobs.admission import normalize_bucket_url
+from workers.storage.folders import local_path
+from workers.system.background import Calls
+
+_log = logging.getLogger(__name__)
+ANSWER_S = 10.0
+BATCH = 200  # jobs recorded per transaction
+MAX_LINKS = 40  # Linux follows no more in one path
+NAMED = 3  # further jobs in a refusal
+
+# The reason and the remedy.
+_REFUSALS = {
+    ReferenceKind.START_FROM: ("{} still needs it to start from", "try again when that job has saved a checkpoint or ended"),
+    ReferenceKind.INPUT: ("it is an input of {}", "try again when that job has ended"),
+    ReferenceKind.STORAGE: ("its folder contains the checkpoint.storage of {}", "delete that job first"),
+}
+
+
+class DataReferences(OnBehalf):
+    """Every method can raise Unavailable. Those that ask about needed data raise Refused ``checkpoint_in_use`` or ``input_in_use``."""
+
+    def __init__(self, store: SqlStore, roots: Roots) -> None:
+        self._store, self._roots = store, roots
+        self._calls = Calls(64)
+
+    def resolve_paths(self, paths: Iterable[tuple[ReferenceKind, str]]) -> set[DataReference]:
+        """Return a reference for each job, upload or bundle that one of the paths leads into or through."""
+        references: set[DataReference] = set()
+        for kind, url in paths:
+            try:
+                references |= self._calls.wait(self._resolve_path, kind, url, limit_s=ANSWER_S)
+            except TimeoutError as error:
+                _log.warning("storage: %s does not respond: %s", url, error)  # the path may be another project's
+                raise Unavailable(f"storage: a path in a job's {kind} does not respond; the server's log names it") from error
+        return references
+
+    def _resolve_path(self, kind: ReferenceKind, url: str) -> set[DataReference]:
+        return {reference for place in _trace_path(url) for reference in self._find_sources(kind, place)}
+
+    def _find_sources(self, kind: ReferenceKind, place: str) -> Iterator[DataReference]:
+        if names := _split_below(place, self._roots.uploads):
+            yield DataReference(kind, SCHEME + names[0])
+        if names := _split_below(place, self._roots.bundles):
+            yield DataReference(ReferenceKind.BUNDLE, names[0].removesuffix(".zip"))
+        for owner in self._store.references.read_definitions(JOB_ID.findall(place)):
+            if not self.principal.may(Permission.RUN, owner.project):  # a stranger must not be able to block a deletion
+                continue
+            names = _split_below(place, storage_url(owner.id, owner.spec, self._roots))
+            if names is not None:
+                yield DataReference(kind, owner.id, _find_checkpoint(kind, names))
+
+    def refuse_nested_storage(self, spec: JobSpec) -> None:
+        """Raise InvalidSpec if the job would store its files inside the folder of another job or an upload."""
+        storages = [(kind, url) for kind, url in list_paths(spec, None) if kind is ReferenceKind.STORAGE]
+        if nested := self.resolve_paths(storages):
+            source = min(reference.source for reference in nested)
+            text = f"is inside the folder of {source}, and would be deleted with it; choose a place outside that folder"
+            raise InvalidSpec(FieldError("checkpoint.storage", text))
+
+    def begin_job_deletion(self, job_id: str, now: float) -> None:
+        """Mark a job as being deleted. Also raises Refused ``checkpoint_pinned``, ``member_in_use``."""
+        self._backfill()
+        self._refuse(f"delete job {job_id}", self._store.begin_delete(job_id, now))
+
+    def begin_upload_deletion(self, upload_id: str) -> None:
+        """Close an upload to new jobs, until ``reopen_upload``."""
+        self._backfill()
+        self._refuse(f"delete upload {upload_id}", self._store.references.begin_upload_deletion(upload_id))
+
+    def reopen_upload(self, upload_id: str) -> None:
+        """Let new jobs use an upload that was sent again after its deletion."""
+        self._store.references.reopen_upload(upload_id)
+
+    def begin_unpin(self, checkpoint: Checkpoint) -> None:
+        """Mark a checkpoint as unpinned. Only then may its pin leave storage."""
+        self._backfill()
+        dependents = self._store.references.begin_unpin(checkpoint.job_id, checkpoint.url)
+        self._refuse(f"unpin the checkpoint of step {checkpoint.step}", dependents)
+
+    def refuse_damage(self, checkpoint: Checkpoint) -> None:
+        """Refuse a drill on a checkpoint that a job needs."""
+        self._backfill()
+        dependents = self._store.references.find_checkpoint_dependents(checkpoint.job_id, checkpoint.url)
+        self._refuse(f"damage the checkpoint of step {checkpoint.step}", dependents)
+
+    def list_needed_sources(self) -> set[str]:
+        """Return the ``source`` of every reference that still holds."""
+        self._backfill()
+        return self._store.references.list_needed_sources()
+
+    def _backfill(self) -> None:
+        """Record the references of jobs from older versions. Their servers may still add jobs after the database is upgraded."""
+        table = self._store.references
+        job_ids = table.list_unrecorded()
+        resolve_storage = cache(self._resolve_old_storage)  # many jobs share one, and it may hang
+        for first in range(0, len(job_ids), BATCH):
+            jobs = table.read_definitions(job_ids[first : first + BATCH])
+            table.record({job.id: self._find_references(job, resolve_storage) for job in jobs})
+
+    def _find_references(self, job: JobDefinition, resolve_storage: Callable[[str], set[DataReference]]) -> set[DataReference]:
+        """Of its paths, an ended job needs only its storage and a checkpoint in a bundle."""
+        references = set(list_named_references(job.spec, job.origin))
+        for kind, url in list_paths(job.spec, job.origin):
+            if job.ended_at is None or url.startswith(self._roots.bundles):
+                references |= self.acting_for(SERVER).resolve_paths([(kind, url)])
+            elif kind is ReferenceKind.STORAGE:
+                references |= resolve_storage(url)
+        return references
+
+    def _resolve_old_storage(self, url: str) -> set[DataReference]:
+        """If an ended job's storage hangs, keep the jobs whose ids are in its path. A mount that is gone must not block all deletions."""
+        try:
+            return self.acting_for(SERVER).resolve_paths([(ReferenceKind.STORAGE, url)])
+        except Unavailable as error:
+            if not isinstance(error.__cause__, TimeoutError):
+                raise
+            return {DataReference(ReferenceKind.STORAGE, job_id) for job_id in JOB_ID.findall(url)}
+
+    def _refuse(self, action: str, dependents: Sequence[DependentJob]) -> None:
+        """Raise Refused if there are dependents. Name only those that the principal may view."""
+        if not dependents:
+            return
+        visible = [job for job in dependents if self.principal.may(Permission.VIEW, job.project)]
+        kind = (visible or dependents)[0].kind
+        text = f"cannot {action}: {_explain_need(kind, visible)}"
+        if kind is ReferenceKind.INPUT:
+            raise Refused("input_in_use", text)
+        raise Refused("checkpoint_in_use", text)
+
+
+def _explain_need(kind: ReferenceKind, visible: Sequence[DependentJob]) -> str:
+    reason, remedy = _REFUSALS[kind]
+    if not visible:
+        return f"{reason.format('a job in another project')}; an admin can see which one"
+    first, *others = dict.fromkeys(job.id for job in visible)
+    text = f"{reason.format(first)}; {remedy}"
+    if others:
+        text += f". Other jobs that need it include {', '.join(others[:NAMED])}"
+    return text
+
+
+def _find_checkpoint(kind: ReferenceKind, names: list[str]) -> str:
+    """Return the ``checkpoint`` of a reference to the place that ``names`` lead to from a job's folder."""
+    if kind is ReferenceKind.INPUT and names in ([], [FOLDER]):
+        return ALL_CHECKPOINTS
+    in_checkpoint = len(names) > 1 and names[0] == FOLDER and parse_name(names[1]) is not None
+    return names[1] if in_checkpoint else ""
+
+
+def _split_below(place: str, folder: str) -> list[str] | None:
+    """Return the names that lead from ``folder`` down to the canonical ``place``; None if that is outside."""
+    above = _trace_path(folder)[-1].split("/")
+    names = place.split("/")
+    return names[len(above) :] if names[: len(above)] == above else None
+
+
+def _trace_path(url: str) -> list[str]:
+    """Return the canonical place of each symbolic link on the way to ``url``, then that of its end. The path needs them all."""
+    path = local_path(url)
+    if path is None:
+        return [normalize_bucket_url(url)]
+    pending = list(reversed(path.parts))
+    folder = "/"
+    links: list[str] = []
+    while pending and len(links) <= MAX_LINKS and os.path.isdir(folder):
+        place = _join_path(folder, pending.pop())
+        try:
+            pending += reversed(Path(place).readlink().parts)
+        except OSError:  # not a link
+            folder = place
+        else:
+            links.append(place)
+    return [*links, _join_path(folder, "/".join(reversed(pending)))]
+
+
+def _join_path(folder: str, rest: str) -> str:
+    return os.path.normpath(Path(folder, rest)).replace("//", "/")  # normpath keeps two leading slashes

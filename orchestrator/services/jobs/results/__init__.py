@@ -1,0 +1,1 @@
+"""Reads what jobs have produced: their files, metrics and costs."""

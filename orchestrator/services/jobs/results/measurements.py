@@ -1,0 +1,77 @@
+"""Reads what members of a set have measured. Storage may fail or hang, and a job may have written anything there."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+
+from keepstep.protocol.status_page import MAX_STEP
+from keepstep.protocol.trial_facts import PROBE_COMMAND
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.storage.logs import LogStore, read
+from orchestrator.core.experiments.decision import Score
+from orchestrator.core.experiments.trials import Curve, Point, Trial
+from orchestrator.core.ledger.totals import Selection
+from orchestrator.core.model.entities import Event, Job
+from orchestrator.services.jobs.results.costs import Costs
+from workers.metrics.history import MAX_ANSWER, JobHistory
+from workers.metrics.series import MEAN, STEP, TIME
+
+LOG_BYTES, FINGERPRINT_BYTES = 8 * 2**20, 256 * 2**20  # of one trial
+NEAR = 1000  # steps
+MOST_EVENTS = 10_000
+
+
+class Measurements:
+    def __init__(self, store: SqlStore, costs: Costs, folder_of: Callable[[Job], str]) -> None:
+        self._store, self._costs, self._folder_of = store, costs, folder_of
+
+    def curve(self, job: Job, metric: str, points: int = MAX_ANSWER, first: int = 0, last: int = MAX_STEP) -> Curve:
+        series = JobHistory(self._folder_of(job)).overview([metric], first, last, points).get(metric)
+        rows = [] if series is None else series[:, [STEP, TIME, MEAN]].tolist()
+        return [Point(int(step), at, float(f"{value:.7g}") if math.isfinite(value) else None) for step, at, value in rows]
+
+    def score(self, job: Job, metric: str) -> Score:
+        """Return the newest value up to the job's rung. A loss of NaN spoils it, because trainers report no scores that are NaN."""
+        found, loss = self._newest(job, metric), None if metric == "loss" else self._newest(job, "loss")
+        return Score(None, None) if found is None else Score(found.step, None if loss and loss.value is None else found.value)
+
+    def _newest(self, job: Job, metric: str) -> Point | None:
+        """The first look is short, so that no values are merged into a mean. A retry may have no value of its own yet."""
+        last, near = job.stop_at or MAX_STEP, max(0, (job.stop_at or job.step or 0) - NEAR)
+        if found := self.curve(job, metric, first=near, last=last) or self.curve(job, metric, last=last):
+            return found[-1]
+        parent = self._store.job(job.parent) if job.parent else None
+        if parent and job.origin and (job.origin.job_id == parent.id or job.origin == parent.origin):
+            return self._newest(replace(parent, stop_at=job.origin.step), metric)
+        return None
+
+    def running(self, job: Job) -> Trial:
+        return Trial(job, self._store.attempt(job.id, job.attempt))
+
+    def ended(self, job: Job, metric: str) -> Trial:
+        store = self._store
+        trial = Trial(job, store.last_timed_attempt(job.id) or store.attempt(job.id, job.attempt), self.curve(job, metric))
+        events: list[Event] = store.events(job.id, MOST_EVENTS, None)[0]
+        logs, truncated = self._logs(trial)
+        return replace(
+            trial, totals=self._costs.sum(Selection(job_ids=[job.id])), events=events, incidents=store.brief_incidents(job.id),
+            checkpoint=next(iter(store.checkpoints(job.id, 1, None)[0]), None), logs=logs, logs_truncated=truncated,
+            gpu_types=self._costs.gpu_types(job.id),
+        )  # fmt: skip
+
+    def _logs(self, trial: Trial) -> tuple[dict[tuple[int, int], str], bool]:
+        """Return the start of each log of rank 0, and whether they reach the limit. With fingerprints, read all ranks that train."""
+        whole = trial.job.spec.trial is not None and trial.job.spec.trial.fingerprints
+        store, left, logs = LogStore(self._folder_of(trial.job)), FINGERPRINT_BYTES if whole else LOG_BYTES, {}
+        wanted = {rank.rank for rank in trial.ranks} if whole else {0}
+        if tuple(trial.job.spec.command) == PROBE_COMMAND:  # the first rank of each node reports
+            resources = trial.job.spec.resources
+            wanted = set(range(0, resources.world_size, resources.processes_per_node))
+        for attempt, generation in store.generations():
+            for rank, parts in store.ranks(attempt, generation).items():
+                if rank in wanted:
+                    data = read(parts, None, left).data
+                    logs[generation, rank], left = data.decode(errors="replace"), left - len(data)
+        return logs, left <= 0

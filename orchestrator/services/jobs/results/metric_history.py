@@ -1,0 +1,55 @@
+"""Reads a job's metrics for the API. They are in the job's folder, so this needs no cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+
+import numpy as np
+
+from keepstep.protocol.status_page import MAX_STEP
+from keepstep.schemas import MetricPoint
+from orchestrator.errors import Unavailable
+from workers.metrics.history import JobHistory
+from workers.metrics.series import COUNT, MEAN, STEP, TIME, Series
+
+Curves = dict[str, list[MetricPoint]]
+POINTS = 500  # per metric, by default
+
+
+class MetricHistory:
+    """Empty ``names`` select all metrics. Methods raise Unavailable if storage fails, and hang if it hangs."""
+
+    def __init__(self, storage_url: str) -> None:
+        self._url = storage_url
+
+    def names(self) -> list[str]:
+        with self._opened() as history:
+            return history.names()
+
+    def curves(self, names: Collection[str] = (), from_step: int = 0, to_step: int = MAX_STEP, points: int = POINTS) -> Curves:
+        """Return at most ``points`` per metric, ordered by name."""
+        with self._opened() as history:
+            found = history.overview(names, from_step, to_step, points)
+        return {name: _points(series) for name, series in found.items()}
+
+    def values(self, names: Collection[str], from_step: int) -> tuple[Curves, int | None]:
+        """Return a page of all stored points, and the first step of the next page, if there is one."""
+        with self._opened() as history:
+            found, following = history.page(names, from_step)
+        return {name: _points(series) for name, series in found.items()}, following
+
+    @contextmanager
+    def _opened(self) -> Iterator[JobHistory]:
+        try:
+            yield JobHistory(self._url)
+        except Exception as error:  # storage libraries raise many types
+            raise Unavailable(f"storage: cannot read the job's metrics: {error}") from error
+
+
+def _points(series: Series) -> list[MetricPoint]:
+    times = np.datetime_as_string(np.rint(series[:, TIME] * 1000).astype("datetime64[ms]"), timezone="UTC")
+    stored = series[:, MEAN:COUNT].T.astype(np.float32)
+    values = stored.astype(bytes).astype(float).astype(object)  # through text, so that 0.1 does not become 0.10000000149
+    values[~np.isfinite(stored)] = None
+    return list(zip(series[:, STEP].astype(int).tolist(), times.tolist(), *values.tolist(), strict=True))

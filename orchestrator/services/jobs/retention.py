@@ -1,0 +1,98 @@
+"""Deletes ended jobs after ``keep_days``, code bundles that no job uses, and abandoned uploads. Also finishes interrupted deletions.
+
+- Only the leading server deletes. Whatever fails is tried again every ``INTERVAL_S``.
+- Jobs are deleted like with ``keepstep delete``, so a pinned checkpoint or a reference keeps a job.
+- A bundle stays for ``UNUSED_S`` after its last upload or check, because its job may not be submitted yet.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.storage.bundles import Bundles
+from orchestrator.adapters.storage.uploads import Uploads
+from orchestrator.errors import NotFound, Refused, Unavailable, Unreadable
+from orchestrator.ports import Clock
+from orchestrator.services.jobs.deletion import DeletionService
+from orchestrator.services.jobs.references import DataReferences
+from workers.system.background import looping
+
+_log = logging.getLogger(__name__)
+INTERVAL_S = 600.0
+UNUSED_S = 24 * 3600.0
+DAY = 24 * 3600.0
+ABANDONED_S = 7 * DAY  # for an incomplete upload
+BATCH = 500  # jobs deleted per run
+
+
+class Retention:
+    """``keep_days``: None keeps ended jobs forever. ``leads`` returns whether this server is the leader."""
+
+    def __init__(
+        self,
+        deletion: DeletionService,
+        references: DataReferences,
+        store: SqlStore,
+        bundles: Bundles,
+        uploads: Uploads,
+        clock: Clock,
+        leads: Callable[[], bool],
+        keep_days: float | None,
+    ) -> None:
+        self._deletion = deletion
+        self._references = references
+        self._store = store
+        self._bundles = bundles
+        self._clock = clock
+        self._uploads, self._leads, self._keep_days = uploads, leads, keep_days
+        self._stopping = threading.Event()
+
+    def once(self) -> None:
+        """Delete everything that is due. Raises Unavailable, OSError."""
+        if not self._leads():
+            return
+        now = min(self._clock.now(), time.time())  # if the clock was ahead at the start, new jobs must not count as old
+        self._delete_jobs(self._store.being_deleted(), "its deletion was interrupted")
+        if self._keep_days is not None:
+            old = self._store.ended_before(now - self._keep_days * DAY, BATCH)
+            self._delete_jobs(old, f"it ended more than {self._keep_days:g} days ago")
+        self._bundles.remove_parts(now - UNUSED_S)
+        list_needed = self._references.list_needed_sources
+        stored = self._bundles.older_than(now - UNUSED_S)  # before reading the jobs, because a submit renews its bundle
+        for sha in sorted(stored - list_needed()) if stored else ():
+            # Check again: a new job may use a bundle that could not be renewed.
+            if sha not in list_needed() and self._bundles.remove_older(sha, now - UNUSED_S):
+                self._store.projects.forget([sha])
+                _log.info("removed bundle %s, which no job uses", sha)
+        self._store.projects.forget(self._uploads.remove_incomplete(now - ABANDONED_S, list_needed()))
+
+    def _delete_jobs(self, ids: list[str], why: str) -> None:
+        for job_id in ids:
+            if self._stopping.is_set():
+                return
+            try:
+                self._deletion.delete(job_id, why)
+            except NotFound:
+                pass
+            except (Refused, Unreadable) as error:
+                _log.info("not deleted yet: %s", error, extra={"job": job_id})
+            except Unavailable as error:
+                _log.warning("%s", error, extra={"job": job_id})
+
+    def running(self, wait_s: float) -> AbstractContextManager[None]:
+        """Clean up in a thread until the context ends. Then wait up to ``wait_s`` for it."""
+        return looping("retention", self._run, self._stopping.set, wait_s)
+
+    def _run(self) -> None:
+        while not self._stopping.wait(INTERVAL_S):
+            try:
+                self.once()
+            except (Unavailable, OSError) as error:
+                _log.warning("deleting old jobs and bundles failed; KeepStep tries again in 10 minutes: %s", error)
+            except Exception:
+                _log.exception("deleting old jobs and bundles failed; KeepStep tries again in 10 minutes")

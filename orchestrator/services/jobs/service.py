@@ -1,0 +1,270 @@
+"""Finds jobs, and saves what users want of them. The reconciler does the work.
+
+Every operation here and in the services beside this one is idempotent, and every refusal has a
+stable ``code``. All can also raise the store's Unavailable and Unreadable. Plain reads are in
+``JobQueries``.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from keepstep.common.formatting.units import format_money
+from keepstep.reasons import EventReason, Reason
+from orchestrator.adapters.db.repositories.queries import JobQueries
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
+from orchestrator.core.access.permissions import Permission
+from orchestrator.core.lifecycle.allowed_requests import REFUSALS, Effect, Verb, effect
+from orchestrator.core.lifecycle.transitions import grace_of
+from orchestrator.core.model.cost_limits import CostLimit
+from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.model.holds import hold
+from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.spec.changes import LIVE_FIELDS, with_live_changes
+from orchestrator.core.spec.job_spec import JOB_ID
+from orchestrator.errors import Conflict, Forbidden, Locked, NotFound, Refused
+from orchestrator.ports import Clock
+from orchestrator.principal import SERVER, OnBehalf
+from orchestrator.services.event_log import log_events
+from orchestrator.services.jobs.results.costs import Costs
+from orchestrator.services.secrets import JobSecrets, masking_warnings
+from workers.contract.messages import Incident
+
+Intent = Callable[[Job], tuple[Job, str]]  # returns the changed job and the text of its event
+_TRIES = 20  # if the reconciler changes the same job at the same time
+
+
+class Service(OnBehalf):
+    """Finds, cancels, suspends, resumes and changes the jobs that the principal may reach.
+
+    ``wake`` starts the next reconciler pass. ``folder_of`` returns the URL of a job's folder.
+    """
+
+    def __init__(
+        self,
+        store: SqlStore,
+        clock: Clock,
+        wake: threading.Event,
+        secrets: JobSecrets,
+        costs: Costs,
+        stored: StoredCheckpoints,
+        folder_of: Callable[[Job], str],
+    ) -> None:
+        self._store = store
+        self._clock = clock
+        self._wake = wake
+        self._secrets = secrets
+        self._costs = costs
+        self._stored = stored
+        self._folder_of = folder_of
+
+    @property
+    def _queries(self) -> JobQueries:
+        return self._store.queries(self.principal)
+
+    def job(self, ref: str) -> Job:
+        """Return the job with this id, else the newest job with this name; active jobs win.
+
+        Raises NotFound ``job_not_found``, Refused ``ambiguous_name`` if several projects have the name."""
+        job = self._queries.job(ref)
+        if job is None:
+            raise NotFound("job_not_found", f"no job has the id or name {ref!r}; `keepstep ls` lists them")
+        return job
+
+    def cancel(self, ref: str, grace_s: float | None = None, force: bool = False) -> Job:
+        """Cancel a job. ``force``: kill its ranks at once, and skip the final checkpoint. If it is already being cancelled, this can only
+        shorten the grace period or add ``force``.
+
+        Raises NotFound, Refused ``job_is_final`` (SUCCEEDED, FAILED) or ``ambiguous_name``.
+        """
+
+        who = self.principal.who
+
+        def wanted(job: Job) -> tuple[Job, str]:
+            asked = job.desired is Desired.CANCEL
+            if force and not job.state.final:
+                text = "its study stops it at the target" if job.is_at_target else f"{who} cancelled the job without a final checkpoint"
+                return replace(job, desired=Desired.CANCEL, grace_s=0.0, forced=True), text
+            known_s = grace_of(job, self._queries.attempt(job.id, job.attempt))
+            if asked and (job.state.final or grace_s is None or grace_s >= known_s):
+                return job, ""
+            text = f"{who} shortened the grace period to {grace_s:g} s" if asked else f"{who} cancelled the job"
+            return replace(job, desired=Desired.CANCEL, grace_s=grace_s), text
+
+        job = self._intend(ref, Verb.CANCEL, Reason.CANCEL_REQUESTED, wanted)
+        if job.attempt:  # it may have been suspended, and no attempt will follow
+            self._stored.discard_bases(self._folder_of(job), job.attempt)
+        return job
+
+    def suspend(self, ref: str) -> Job:
+        """Save a job's state and free its nodes until ``resume``. If an operator suspends another user's job, only operators resume it.
+
+        Raises NotFound, Refused ``job_is_final``, ``job_is_cancelling``, ``ambiguous_name``.
+        """
+
+        def wanted(job: Job) -> tuple[Job, str]:
+            if self._is_operator and self.principal.user != job.user:
+                job = replace(job, suspended_by=self.principal.user)
+            return replace(job, desired=Desired.SUSPEND), f"{self.principal.who} suspended the job"
+
+        return self._intend(ref, Verb.SUSPEND, Reason.SUSPEND_REQUESTED, wanted)
+
+    def resume(self, ref: str) -> Job:
+        """Put a job back into the queue that is suspended, or pauses after a lost attempt. One that is still being suspended follows when
+        that is done. Raises like ``suspend``, Forbidden, and Refused ``job_is_held``."""
+
+        def wanted(job: Job) -> tuple[Job, str]:
+            self.respect_suspension(job, job.suspended_by, Verb.RESUME)
+            if job.state is JobState.SUSPENDED and job.desired is Desired.RUN and self._is_held(job):
+                raise Refused("job_is_held", f"job {job.id} cannot resume: it is {job.message}")
+            job = replace(job, turn=replace(job.turn, retry_at=None))
+            return replace(job, desired=Desired.RUN, suspended_by=None), f"{self.principal.who} resumed the job"
+
+        return self._intend(ref, Verb.RESUME, EventReason.RESUME_REQUESTED, wanted)
+
+    @property
+    def _is_operator(self) -> bool:
+        """KeepStep itself does not count: it suspends and resumes trials for the owner of a study."""
+        return self.principal != SERVER and self.principal.may(Permission.OPERATE)
+
+    def respect_suspension(self, job: Job, operator: str | None, verb: Verb) -> None:
+        """Raise Forbidden if an operator suspended the job, and the principal is not one."""
+        if operator is not None and not self._is_operator:
+            raise Forbidden(f"a suspension by {operator} applies to {job.kind} {job.id}; ask an operator or an admin to {verb} it")
+
+    def _is_held(self, job: Job) -> bool:
+        return hold(job, {one.id: one for one in self._store.sets.open()}, self._store.projects.all(), self._clock.now()) is not None
+
+    def set_max_cost(self, ref: str, amount: float | None) -> Job:
+        """Change or remove the cost limit of a job or set. A job that the old one has stopped then resumes.
+
+        Raises NotFound, InvalidSpec, Refused ``job_is_final``, ``job_is_cancelling``, ``limit_already_spent``, ``ambiguous_name``."""
+        for _ in range(_TRIES):
+            check(Verb.SUSPEND, job := self.one(ref))
+            if amount is not None:
+                self._costs.require_prices()
+                costs = self._costs.acting_for(SERVER)  # a limit counts all costs, whoever asks
+                spent = costs.of_jobs([job.id])[job.id].cost() or 0.0
+                old = job.cost_limit
+                if old is not None and old.reached and amount <= max(spent, old.amount):
+                    text = f"job {job.id} has reached its limit of {old.amount:g}, and has cost {format_money(spent, self._costs.currency)}"
+                    raise Refused("limit_already_spent", f"{text}; give more than both", "max_cost")
+            text = f"{self.principal.who} set max_cost to {'none' if amount is None else format_money(amount, self._costs.currency)}"
+            event = Event(job.id, self._clock.now(), str(EventReason.COST_LIMIT_CHANGED), text)
+            if saved := self._store.limits.save(job, None if amount is None else CostLimit(amount), [event]):
+                self.principal.audit(detail=text)
+                log_events(event)
+                self._wake.set()
+                return saved
+        raise Conflict(f"job {ref} kept changing")
+
+    def make_preemptible(self, ref: str) -> Job:
+        """Set ``preemptible: true`` in the spec of a job, or of a set and its active members, so that they may borrow GPUs.
+
+        There is no way back, because a borrower could then keep another project's quota. Raises like ``suspend``.
+        """
+        text = f"{self.principal.who} made the job preemptible, so it may borrow GPUs"
+
+        def wanted(job: Job) -> tuple[Job, str]:
+            return replace(job, spec=job.spec.model_copy(update={"preemptible": True})), text
+
+        return self._change_with_members(ref, EventReason.MADE_PREEMPTIBLE, wanted)
+
+    def change(self, ref: str, changes: Mapping[str, Any]) -> Job:
+        """Change budgets, priority or secrets of a job, or of a set and its active members. A job that pauses then tries at once.
+
+        Raises like ``suspend``, InvalidSpec, Forbidden, Refused ``secrets_locked``."""
+        found = self.one(ref)
+        _, values = with_live_changes(found.spec, changes)
+        if values and self.principal.user != found.user and not self.principal.is_admin:
+            raise Forbidden(f"only user {found.user} or an admin may change the secrets of job {found.id}")
+        shown = (f"{name} to {value if name in LIVE_FIELDS else 'a new value'}" for name, value in changes.items())
+        text = f"{self.principal.who} set {', '.join(shown)}"
+
+        def wanted(job: Job) -> tuple[Job, str]:
+            turn = replace(job.turn, retry_at=None, revision=job.turn.revision + 1)
+            fields = {name: value for name, value in changes.items() if name in LIVE_FIELDS}
+            return replace(job, spec=with_live_changes(job.spec, fields)[0], turn=turn), text
+
+        try:
+            self._change_with_members(found.id, EventReason.SPEC_CHANGED, wanted, values)
+        except Locked as error:
+            raise Refused("secrets_locked", f"the other secrets of job {found.id} cannot be decrypted: {error}; set all of them") from error
+        for warning in masking_warnings(values):
+            self.note(self.job(found.id), Event(found.id, self._clock.now(), str(EventReason.SECRET_NOT_MASKED), warning))
+        return self.job(found.id)
+
+    def _change_with_members(self, ref: str, reason: EventReason, wanted: Intent, secrets: Mapping[str, str] | None = None) -> Job:
+        saved = self._intend(ref, Verb.SUSPEND, reason, wanted, secrets)
+        if saved.set_state is not None:
+            for member_id in self._queries.active_members(saved.id):
+                with suppress(Refused):  # it is ending
+                    self._intend(member_id, Verb.SUSPEND, reason, wanted, secrets)
+            self.principal.audit(target=saved.id)
+        return saved
+
+    def _intend(self, ref: str, verb: Verb, reason: Reason | EventReason, wanted: Intent, secrets: Mapping[str, str] | None = None) -> Job:
+        """Save what a user wants. ``secrets``: new values."""
+        for _ in range(_TRIES):
+            job = self.one(ref)
+            check(verb, job)
+            changed, text = wanted(job)
+            if changed == job:
+                return job
+            event = Event(job.id, self._clock.now(), str(reason), text, attempt=job.attempt or None)
+            sealed = self._secrets.merge(job, job.spec.secrets, secrets) if secrets else None
+            try:
+                saved = self._store.save_intent(changed, event, with_spec=changed.spec != job.spec, sealed=sealed)
+            except Conflict:
+                continue
+            self.principal.audit(detail=text)
+            log_events(event)
+            self._wake.set()
+            return saved
+        raise Conflict(f"job {ref} kept changing")
+
+    def incident(self, job_id: str, attempt: int, generation: int, number: int = 0) -> Incident:
+        """Return the incident with this key. Raises NotFound ``incident_not_found``."""
+        found = self._queries.incident(job_id, attempt, generation, number)
+        if found is None:
+            text = f"job {job_id} has no incident in attempt {attempt}, generation {generation}; `keepstep incidents` lists them"
+            raise NotFound("incident_not_found", text)
+        return found
+
+    def note(self, job: Job, event: Event) -> None:
+        """Add an event to a job, even if the job changes at the same time."""
+        for _ in range(_TRIES):
+            try:
+                self._store.save_intent(job, event)
+            except Conflict:
+                job = self.job(job.id)
+            else:
+                self.principal.audit(detail=event.message)
+                log_events(event)
+                return
+
+    def one(self, ref: str) -> Job:
+        """Return the job that an operation refers to. Raises Refused ``ambiguous_name`` if several active jobs share the name."""
+        active = [] if JOB_ID.fullmatch(ref) else self._queries.active(ref)
+        if len(active) > 1:
+            raise Refused("ambiguous_name", f"several active jobs have the name {ref!r}: {', '.join(active)}; use an id instead")
+        return self.job(ref)
+
+
+def check(verb: Verb, job: Job) -> None:
+    """Raises Refused if the job's state does not allow ``verb``."""
+    found = effect(verb, job)
+    if not isinstance(found, Effect):
+        raise Refused(found, f"job {job.id} is {job.state}, so {verb} is refused: {REFUSALS[found]}")
+
+
+def with_ranks(job: Job) -> Job:
+    """Raises Refused ``job_not_running`` for a set."""
+    if job.set_state is not None:
+        raise Refused("job_not_running", f"{job.kind} {job.id} has no ranks; choose a member from `keepstep ls --member-of {job.id}`")
+    return job

@@ -1,0 +1,171 @@
+"""Validates a new job's spec against its project, code, inputs and storage."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from orchestrator.adapters.db.repositories.queries import JobQueries
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.storage.checkpoints import StoredCheckpoints
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.projects import DEFAULT_PROJECT
+from orchestrator.core.spec.errors import FieldError, InvalidSpec
+from orchestrator.core.spec.job_spec import JobSpec, without_values
+from orchestrator.core.submission.missing_script import explain_missing, find_script
+from orchestrator.core.submission.references import DataReference, list_paths, with_rivals
+from orchestrator.core.submission.spec_defaults import apply_defaults
+from orchestrator.errors import Refused
+from orchestrator.ports import Clock
+from orchestrator.principal import OnBehalf
+from orchestrator.services.accounts.ownership import Ownership
+from orchestrator.services.jobs.admission import admit
+from orchestrator.services.jobs.checkpoint_inventory import Inventory
+from orchestrator.services.jobs.experiment_admission import with_members_checked, with_parents
+from orchestrator.services.jobs.experiments import most_cost
+from orchestrator.services.jobs.inputs import InputChecks
+from orchestrator.services.jobs.known_nodes import KnownNodes
+from orchestrator.services.jobs.references import DataReferences
+from orchestrator.services.jobs.results.costs import Costs
+from orchestrator.services.jobs.start_from import Origins, at_path
+from workers.contract.messages import Origin
+
+
+class SpecValidator(OnBehalf):
+    """Completes a spec, and refuses what cannot run or what the principal may not use.
+
+    ``bundle_exists`` returns whether a bundle (sha256) was uploaded. ``bundle_files``: see
+    ``Bundles.list_files``. ``closed``: folders that only an admin's jobs may name.
+    """
+
+    def __init__(
+        self,
+        store: SqlStore,
+        clock: Clock,
+        *,
+        costs: Costs,
+        stored: StoredCheckpoints,
+        inventory: Inventory,
+        inputs: InputChecks,
+        references: DataReferences,
+        bundle_exists: Callable[[str], bool],
+        bundle_url: Callable[[str], str],
+        bundle_files: Callable[[str], list[str] | None] = lambda sha256: None,
+        closed: Sequence[str] = (),
+    ) -> None:
+        self._store = store
+        self._clock = clock
+        self._costs = costs
+        self._stored = stored
+        self._inventory = inventory
+        self._inputs = inputs
+        self._references = references
+        self._bundle_exists = bundle_exists
+        self._bundle_url = bundle_url
+        self._bundle_files = bundle_files
+        self._closed = closed
+        self._ownership = Ownership(store.projects)
+        self._known_nodes = KnownNodes(store, clock)
+
+    @property
+    def _queries(self) -> JobQueries:
+        return self._store.queries(self.principal)
+
+    @property
+    def _origins(self) -> Origins:
+        return Origins(self._queries, self._inventory)
+
+    def with_defaults(self, spec: JobSpec) -> JobSpec:
+        """Return the spec with the values that the server chooses for today's nodes. Raises InvalidSpec."""
+        return apply_defaults(spec, self._known_nodes.all() if spec.resources.gpus_per_node else ())
+
+    def admit(self, spec: JobSpec, *, new_storage: bool = True) -> JobSpec:
+        """Return the spec with its defaults and project, and with the ids of the jobs whose outputs it reads or that it awaits.
+
+        Raises InvalidSpec, Refused ``storage_unusable``."""
+        if spec.max_cost is not None and spec.study is None:
+            self._costs.require_prices()
+        spec = admit(self.with_defaults(spec), self._store.projects.all(), self._queries, self._closed)
+        if new_storage and spec.checkpoint.storage is not None and (problem := self._stored.unusable(spec.checkpoint.storage)):
+            raise Refused("storage_unusable", problem, "checkpoint.storage")
+        spec = self._inputs.resolved(with_parents(spec, self._queries), self._queries, self._ownership)
+        spec = with_members_checked(spec, partial(self.admit, new_storage=False), self._known_nodes)
+        if new_storage:
+            self._references.refuse_nested_storage(spec)
+        return spec
+
+    def caveat(self, spec: JobSpec) -> str:
+        """Return what the submitter should know, such as what a study may cost. Raises like ``admit``."""
+        spec = self.with_defaults(spec)
+        if spec.study is None:
+            return spec.caveat
+        cost = most_cost(without_values(self.admit(spec))[0], self._known_nodes, self._costs, self._clock.now())
+        return ". ".join(filter(None, (cost, spec.caveat)))
+
+    def check_before_storing(self, spec: JobSpec, files: list[str]) -> None:
+        """Refuse a job whose bundle is not stored yet. ``files``: the names in that bundle. Raises InvalidSpec, Refused."""
+        self.starts_from(self.admit(spec))
+        self.check_script(spec, files)
+
+    def check_script(self, spec: JobSpec, files: list[str] | None = None) -> list[str]:
+        """Raise InvalidSpec if the job's code lacks its script, or return warnings where we do not refuse it.
+
+        ``files``: the names in ``spec.bundle``, if that is not stored."""
+        warnings = []
+        for each in with_rivals(self.admit(spec)) if spec.study else [spec]:
+            script = find_script(each)
+            if script is None:
+                continue
+            is_given = files is not None and each.bundle == spec.bundle
+            known = files if is_given else self._list_code(each)
+            missing = None if known is None else explain_missing(each, script, known)
+            if missing is None:
+                continue
+            if missing.refuses:
+                raise InvalidSpec(FieldError("command", missing.message))
+            warnings.append(missing.message)
+        return warnings
+
+    def _list_code(self, spec: JobSpec) -> list[str] | None:
+        """Return the names in the job's bundle; None if the principal cannot know them."""
+        if spec.bundle is None:
+            return []
+        return self._bundle_files(spec.bundle) if self._ownership.may_use(spec.bundle) else None
+
+    def starts_from(self, spec: JobSpec, planning: bool = True) -> Origin | None:
+        """Return the checkpoint that ``start_from`` refers to; None if the job starts from zero, or if we are ``planning`` and it is in
+        code that is not uploaded yet. Raises InvalidSpec, Refused ``bundle_not_found``."""
+        wanted = spec.start_from
+        if wanted is None:
+            return None
+        projects = self._store.projects.all()
+        project = projects[admit(spec, projects, self._queries, self._closed).project or DEFAULT_PROJECT]
+        if wanted.path is None:
+            return self._origins.named(wanted, project.name)
+        if wanted.in_working_dir:
+            if planning and not (spec.bundle and self._has_bundle(spec.bundle)):
+                return None
+            self.check_bundle(spec)
+        return at_path(spec, project, spec.bundle and self._bundle_url(spec.bundle), self._stored)
+
+    def resolve_paths(self, job: Job) -> set[DataReference]:
+        """Return the references of a new job's paths. Raises InvalidSpec if their data is gone."""
+        paths = list(list_paths(job.spec, job.origin))
+        if not paths:
+            return set()
+        references = self._references.resolve_paths(paths)
+        # Look again: a job that was deleted since the first check has given no reference.
+        for spec in with_rivals(job.spec):
+            self._inputs.resolved(spec, self._queries, self._ownership)
+        if job.origin and not job.origin.job_id and job.spec.start_from and not job.spec.start_from.in_working_dir:
+            self.starts_from(job.spec)
+        return references
+
+    def _has_bundle(self, sha256: str) -> bool:
+        return self._ownership.may_use(sha256) and self._bundle_exists(sha256)
+
+    def check_bundle(self, spec: JobSpec) -> None:
+        """Raise Refused ``bundle_not_found`` unless the code is there for the principal to use."""
+        for bundle in (each.bundle for each in with_rivals(spec) if each.bundle and not self._has_bundle(each.bundle)):
+            text = f"{bundle} was not uploaded; PUT /api/v1/bundles/{bundle} first"
+            raise Refused("bundle_not_found", text, "bundle")

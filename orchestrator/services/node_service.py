@@ -1,0 +1,191 @@
+"""The operations on nodes behind the API. They only save what a person wants; the reconciler does the work.
+
+They need only the database. While Ray does not respond, they use what the reconciler saw last. All can raise the store's Unavailable.
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from orchestrator.core.insights.gpu_use import GpuSample
+from orchestrator.core.model.entities import Node, Wish
+from orchestrator.core.nodes import operator_requests
+from orchestrator.core.nodes.advice import Advice, advise, raised_alarms
+from orchestrator.core.nodes.former_names import find_former
+from orchestrator.core.nodes.observation import forgotten, observe
+from orchestrator.core.nodes.plan import NodePlan
+from orchestrator.core.nodes.records import Alarms, NodeChange, NodeEvent, NodeReason, NodeRecord
+from orchestrator.errors import Conflict, NotFound, Unavailable
+from orchestrator.ports import Clock, Nodes, NodeStore
+from orchestrator.principal import OnBehalf
+from orchestrator.services.event_log import log_node_events
+from workers.contract.health import Usage
+
+_TRIES = 20  # if the reconciler changes the same node at the same time
+
+
+@dataclass(frozen=True)
+class NodeView:
+    """A node as people see it. ``jobs``: ids of those that hold it. ``stale``: Ray did not confirm ``record.seen``."""
+
+    record: NodeRecord
+    jobs: Sequence[str]
+    advice: Advice
+    stale: bool
+
+
+class NodeService(OnBehalf):
+    """``wake`` starts the next reconciler pass. ``ref`` is a node's name, its Ray id, or at least 12 characters of that id."""
+
+    def __init__(self, store: NodeStore, nodes: Nodes, clock: Clock, wake: threading.Event) -> None:
+        self._store, self._nodes, self._clock, self._wake = store, nodes, clock, wake
+
+    def nodes(self) -> list[NodeView]:
+        """Return all nodes by name, each once for each worker. Raises Unavailable if Ray does not respond and no node is stored."""
+        listed, now = self._listed(), self._clock.now()
+        views = self.explain([record for record in self._records(listed) if _is_listed(record, now)], stale=listed is None)
+        return [_of_worker(view, worker) for view in views for worker in view.record.workers]
+
+    def node(self, ref: str) -> NodeView:
+        """Raises NotFound ``node_not_found``."""
+        return self._view(self._listed(), ref)
+
+    def stored(self) -> list[NodeView]:
+        """Return all machines as the reconciler saw them last, without asking Ray."""
+        return self.explain(self.stored_records())
+
+    def stored_records(self) -> list[NodeRecord]:
+        """Like ``stored``, without jobs and advice, which take most of the time."""
+        now = self._clock.now()
+        return [record for record in self._records(None) if _is_listed(record, now)]
+
+    def head(self) -> NodeRecord | None:
+        """Return the saved record of Ray's head, even if lists of nodes leave it out."""
+        return next((record for record in self._store.records().values() if record.seen.head and record.reachable), None)
+
+    def stored_node(self, ref: str) -> NodeView:
+        """Like ``node``, without asking Ray."""
+        return self._view(None, ref)
+
+    def explain(self, records: Sequence[NodeRecord], stale: bool = True) -> list[NodeView]:
+        """Add each node's jobs and advice."""
+        alarms, by_id, now, views = self._store.alarms(), self._store.jobs(), self._clock.now(), []
+        for record in records:
+            jobs = sorted({job for node_id in record.ids for job in by_id.get(node_id, ())})
+            views.append(NodeView(record, jobs, advise(record, bool(jobs), alarms, now), stale))
+        return views
+
+    def usage(self, views: Sequence[NodeView]) -> dict[str, Usage]:
+        """Return the newest sample of each reachable node that has one, by name."""
+        return self._store.usage([view.record.name for view in views if view.record.reachable])
+
+    def gpu_history(self, name: str) -> list[GpuSample]:
+        """Return the samples of a node's GPUs, oldest first."""
+        return self._store.gpu_history(name)
+
+    def history(self, name: str | None, limit: int) -> list[NodeEvent]:
+        """Return the newest events of a node, or (None) of the cluster, oldest first."""
+        return self._store.history(name, limit)
+
+    def alarms(self) -> Alarms:
+        return self._store.alarms()
+
+    def raised_alarms(self) -> list[tuple[str, str, float]]:
+        """Return the reason, message and start of each alarm that holds."""
+        return raised_alarms(self.alarms(), self.head())
+
+    def cordon(self, ref: str, reason: str, wish: Wish = Wish.CORDONED, deadline_s: float | None = None) -> NodeView:
+        """``deadline_s``: in how many seconds the machine goes away."""
+        deadline = None if deadline_s is None else self._clock.now() + deadline_s
+        view = self._change(ref, lambda change, _: operator_requests.cordon(change, reason, wish, deadline))
+        if deadline_s is not None:
+            self.principal.audit(detail=f"with a deadline in {deadline_s:g} s")
+        return view
+
+    def uncordon(self, ref: str, reason: str, force: bool = False) -> NodeView:
+        return self._change(ref, lambda change, _: operator_requests.uncordon(change, reason, force))
+
+    def check(self, ref: str, reason: str) -> NodeView:
+        return self._change(ref, lambda change, busy: operator_requests.check(change, reason, busy))
+
+    def clear(self, ref: str, reason: str, condition: str | None = None) -> NodeView:
+        return self._change(ref, lambda change, _: operator_requests.clear(change, reason, condition))
+
+    def reset_breaker(self, reason: str) -> None:
+        """Let KeepStep cordon nodes again. Does nothing unless the breaker has tripped."""
+        since, now = self._store.alarms().breaker_since, self._clock.now()
+        if since is not None:
+            event = NodeEvent(None, now, NodeReason.BREAKER_RESET, reason, self.principal.actor)
+            self._save(NodePlan(alarms={"breaker_since": None, "breaker_reset_at": since}, events=[event]))
+            self._wake.set()
+
+    def _change(self, ref: str, verb: Callable[[NodeChange, bool], None]) -> NodeView:
+        """Apply a verb, which also learns whether jobs hold the node. Raises NotFound, Refused."""
+        listed = self._listed()
+        for _ in range(_TRIES):
+            stored = self._store.records()
+            view = self.explain([_find(self._records(listed), ref)])[0]
+            # Start from the stored record: only the reconciler saves observations, with their events.
+            change = NodeChange(stored.get(view.record.name, view.record), self._clock.now(), self.principal.actor)
+            change.former = find_former(stored, listed or ()).get(view.record.name, ())
+            self.principal.audit(target=view.record.name)
+            verb(change, bool(view.jobs))
+            with suppress(Conflict):
+                if change.changed:
+                    self._save(NodePlan([change]))
+                view = self._view(listed, ref)
+                self._wake.set()
+                return view
+        raise Unavailable(f"node {ref!r} keeps changing, so the request was not saved")
+
+    def _save(self, plan: NodePlan) -> None:
+        self._store.save(plan, None)
+        log_node_events(plan.all_events)
+
+    def _listed(self) -> Sequence[Node] | None:
+        try:
+            return self._nodes.nodes()
+        except Unavailable:
+            if not self._store.records():
+                raise
+            return None
+
+    def _view(self, listed: Sequence[Node] | None, ref: str) -> NodeView:
+        view = self.explain([_find(self._records(listed), ref)], stale=listed is None)[0]
+        meant = [worker for worker in view.record.workers if ref != view.record.name and worker.id.startswith(ref)]
+        return _of_worker(view, meant[0]) if meant else view
+
+    def _records(self, listed: Sequence[Node] | None) -> list[NodeRecord]:
+        records, now = self._store.records(), self._clock.now()
+        if listed is not None:
+            records = {name: change.record for name, change in observe(records, listed, now).items()}
+        return sorted(records.values(), key=lambda record: _natural(record.name))
+
+
+def _is_listed(record: NodeRecord, now: float) -> bool:
+    return not record.seen.is_server and not forgotten(record, now)
+
+
+def _of_worker(view: NodeView, worker: Node) -> NodeView:
+    """Return the view with one worker's id, address and capacity. Health, cordons and jobs stay those of its machine."""
+    return view if worker is view.record.seen else replace(view, record=replace(view.record, seen=worker))
+
+
+def _natural(name: str) -> str:
+    """Return a sort key that puts node-2 before node-10."""
+    return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name)
+
+
+def _find(records: Sequence[NodeRecord], ref: str) -> NodeRecord:
+    found = [record for record in records if ref == record.name or any(worker.id == ref for worker in record.workers)]
+    found = found or [record for record in records if len(ref) >= 12 and any(node_id.startswith(ref) for node_id in record.ids)]
+    at_address = [record for record in records if record.is_worker and record.seen.address == ref]  # its name in release 0.2
+    if not found and len(at_address) == 1:
+        return at_address[0]
+    if not found:
+        raise NotFound("node_not_found", f"no node has the id or name {ref!r}; `keepstep node list` lists them")
+    return found[0]

@@ -1,0 +1,121 @@
+"""What operators do with targets: add, list, change, test and remove them."""
+
+from __future__ import annotations
+
+import base64
+import secrets
+from collections.abc import Sequence
+from dataclasses import replace
+
+from orchestrator.adapters import senders
+from orchestrator.adapters.db.repositories.notifications import SqlOutbox
+from orchestrator.adapters.vault import FernetVault
+from orchestrator.core.access.permissions import ALL_PROJECTS
+from orchestrator.core.notifications.digests import Digest
+from orchestrator.core.notifications.messages import TEST, Notice
+from orchestrator.core.notifications.receivers import CLUSTER_EVENTS, SETTING, WEBHOOKS, Result, Target, service_of
+from orchestrator.errors import Locked, NotFound, Refused, Unavailable
+from orchestrator.ports import Clock
+from orchestrator.principal import OnBehalf
+from workers.system.background import Calls
+
+SEND_S = 25.0  # for one notice; the client waits 30 s for the result of a test
+HANGING = 4  # calls to one target
+LOCKED = "restart the server with its original key (KEEPSTEP_SECRETS_KEY or secrets.key), or remove the target and add it again"
+
+
+class Targets(OnBehalf):
+    """``webhook_url``: the setting. Every method can raise Unavailable, and those that take a name NotFound ``target_not_found``."""
+
+    def __init__(self, outbox: SqlOutbox, vault: FernetVault, clock: Clock, webhook_url: str | None) -> None:
+        self._outbox, self._vault, self._clock, self.webhook_url = outbox, vault, clock, webhook_url
+        self._calls: dict[int | None, Calls] = {}  # by target, so that one that hangs uses up no threads of others
+
+    def all(self) -> list[Target]:
+        return self._outbox.targets()
+
+    def waiting(self) -> dict[int | None, int]:
+        """Return by target id how many notices wait, if any do."""
+        return self._outbox.waiting()
+
+    def add(self, name: str, project: str, url: str, events: Sequence[str]) -> tuple[Target, str | None]:
+        """Add a target. Return it, and its signing secret if it is a webhook. Raises Refused."""
+        self.principal.audit(target=name, project=project)
+        if name == SETTING:
+            raise Refused("bad_target", f"{SETTING} stands for the server's setting; choose another name", "name")
+        try:
+            senders.check_url(url)
+        except senders.NotSent as error:
+            raise Refused("bad_target", str(error), "url") from None
+        secret = f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}" if service_of(url) in WEBHOOKS else None
+        try:
+            sealed = self._vault.seal({"url": url} | ({"secret": secret} if secret else {}))
+        except Locked as error:
+            raise Unavailable(f"the URL cannot be encrypted: {error}") from error
+        target = Target(name, project, (), service_of(url), sealed, self._clock.now(), created_with=self.principal.token_id)
+        target = self._with_events(target, events)
+        self._outbox.add_target(target)
+        return target, secret
+
+    def change(self, name: str, events: Sequence[str]) -> Target:
+        """Replace the events of a target. Raises Refused."""
+        target = self._with_events(self._changeable(name), events)
+        self._outbox.save_events(target)
+        return target
+
+    def remove(self, name: str) -> None:
+        """Raises Refused."""
+        self._calls.pop(self._changeable(name).id, None)
+        self._outbox.remove_target(name)
+
+    def test(self, name: str) -> Result:
+        """Send a test notice from this server, ahead of those that wait. A success ends the pause before the next retry."""
+        target = self._one(name)
+        project = None if target.project == ALL_PROJECTS else target.project
+        notice = Notice(self._clock.now(), TEST, f"This is a test of the target {name}, sent by {self.principal.actor}.", project=project)
+        result = replace(self.send(target, notice), is_final=False)
+        self._outbox.save_result(target, Digest(notice), result, None)
+        self.principal.audit(detail=result.error or "sent")
+        return result
+
+    def send(self, target: Target, notice: Notice) -> Result:
+        """Try once to send a notice, for at most SEND_S."""
+        try:
+            url, secret = self._secrets_of(target)
+            self._calls.setdefault(target.id, Calls(HANGING)).wait(senders.send, notice, url, secret, limit_s=SEND_S)
+        except senders.NotSent as error:
+            return Result(self._clock.now(), str(error), error.is_final)
+        except TimeoutError:
+            return Result(self._clock.now(), f"the receiver did not finish its answer within {SEND_S:g} s")
+        return Result(self._clock.now())
+
+    def _secrets_of(self, target: Target) -> tuple[str, str | None]:
+        if target.sealed is None:
+            if self.webhook_url is None:
+                raise senders.NotSent("this server lacks KEEPSTEP_WEBHOOK_URL; set it on every server")
+            return self.webhook_url, None
+        try:
+            values = self._vault.open(target.sealed)
+        except Locked as error:
+            raise senders.NotSent(f"its secrets cannot be decrypted: {error}; {LOCKED}") from None
+        return values["url"], values.get("secret")
+
+    def _one(self, name: str) -> Target:
+        target = next((target for target in self.all() if target.name == name), None)
+        if target is None:
+            raise NotFound("target_not_found", f"target {name!r} does not exist; see `keepstep target list`")
+        self.principal.audit(project=target.project)
+        return target
+
+    def _changeable(self, name: str) -> Target:
+        target = self._one(name)
+        if name == SETTING:
+            raise Refused("target_is_setting", f"{SETTING} is a setting; to end it, remove KEEPSTEP_WEBHOOK_URL and restart the servers")
+        return target
+
+    def _with_events(self, target: Target, events: Sequence[str]) -> Target:
+        if target.project != ALL_PROJECTS and (never := [event for event in events if event in CLUSTER_EVENTS]):
+            raise Refused("bad_target", f"{never[0]} is about the whole cluster; remove it, or use a target for the project *", "events")
+        chosen = tuple(dict.fromkeys(map(str, events)))
+        self.principal.audit(detail=f"service = {target.service}, events = {', '.join(chosen) or 'all'}")
+        return replace(target, events=chosen)

@@ -1,0 +1,1 @@
+"""An agent's work on the files and folders of its job. Start with ``job_files``."""

@@ -1,0 +1,100 @@
+"""Notice that something has cleaned a node's folders in /dev/shm or /tmp, such as logind's RemoveIPC.
+
+A removed file lives on while a process has it mapped. So each owner brings its own files back: ranks their snapshots, the agent the rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import time
+from pathlib import Path
+
+from keepstep.reasons import EventReason
+from workers.agent.node_context import NodeContext
+from workers.agent.ranks.launcher_client import LauncherClient
+from workers.agent.ranks.processes import RankProcesses
+from workers.policy.model.group import ONE_CLEANING_S
+from workers.storage.folders import local_path
+from workers.system.held_folders import HeldFolders
+from workers.system.private_files import make_private
+from workers.system.processes import LINKS, USERS_TMP, make_folders, temporary_folder
+from workers.system.unix_users import own
+
+CLEANED = (
+    "Something removed files of this job from {folder} on node {node}, and perhaps on others. {effect}. "
+    "Set RemoveIPC=no in /etc/systemd/logind.conf, and keep cleanup scripts out of that folder"
+)
+REPAIRED = "KeepStep writes its own files again, and running ranks lose no step. Your script's temporary files may be gone"
+RESTARTED = "The job's container cannot see the new folder, so its ranks restart from another node's memory or from a checkpoint"
+
+
+class FolderWatch:
+    """Creates the node's folders, holds them against cleaners, and notices a cleaning."""
+
+    def __init__(self, context: NodeContext, launcher: LauncherClient, ranks: RankProcesses, node: str) -> None:
+        self._context = context
+        self._launcher = launcher
+        self._ranks = ranks
+        self._node = node
+        self._files = context.shm_files
+        self._tmp_root = temporary_folder(context.mark).parent
+        self._held = HeldFolders()
+        self._reported_at = -math.inf
+
+    def create(self) -> None:
+        """Create the node's folders if they are gone. Raises RuntimeError in a closed agent."""
+        if self._context.is_closed:
+            raise RuntimeError("this agent is closed and starts nothing any more")
+        self.claim_roots()
+        make_folders(self._context.mark)
+        make_private(self._context.tmp)
+
+    def hold(self) -> None:
+        shm, tmp = self._context.shm, self._context.tmp
+        self._held.hold(shm, shm.parent, tmp, self._tmp_root, own(USERS_TMP), own(LINKS))
+
+    def close(self) -> None:
+        self._held.release()
+
+    def claim_roots(self) -> None:
+        """Make sure that the job's folders in /dev/shm and /tmp are ours. Raises OSError; PermissionError if another user has one."""
+        make_private(self._context.shm.parent)
+        make_private(self._tmp_root)
+        if not self._context.storage.is_local:
+            make_private(self._context.home.parent)
+        if any(local_path(given.url) is None for given in self._context.spec.inputs):
+            make_private(own(LINKS))
+
+    async def guard_roots(self) -> None:
+        """End the ranks before they use files of another user. The next start of the launcher then fails, and names the folder."""
+        with contextlib.suppress(OSError):
+            try:
+                self.claim_roots()
+            except PermissionError:
+                await self._launcher.kill()
+
+    def find_cleaned(self, *expected: Path) -> Path | None:
+        """Return a folder that is gone, or that lacks files. ``expected``: files in shared memory, besides the ranks' own."""
+        ranks, removed = self._ranks, self._held.list_removed()
+        lacks_files = not all(map(os.path.lexists, (*expected, *ranks.list_status_pages())))
+        if self._context.shm in removed or lacks_files or os.path.lexists(self._files.slots_replaced()):
+            return self._context.shm
+        return self._context.tmp if self._context.tmp in removed else None
+
+    async def finish_repair(self, folder: Path) -> None:
+        """Reconnect the ranks to the new folders, and report it."""
+        ranks = self._ranks
+        has_lost_mount = self._context.spec.in_container and self._context.shm.parent in self._held.list_removed()
+        must_restart = has_lost_mount and (not ranks.living or any(report.reports_steps for report in ranks.reports()))
+        self.hold()
+        ranks.link_status_pages()
+        with contextlib.suppress(OSError):
+            self._files.slots_replaced().unlink()
+        if time.monotonic() - self._reported_at > ONE_CLEANING_S:
+            text = CLEANED.format(folder=folder.parent, node=self._node, effect=RESTARTED if must_restart else REPAIRED)
+            self._context.notes.add(0, EventReason.FOLDERS_CLEANED, text)
+        self._reported_at = time.monotonic()
+        if must_restart:
+            await self._launcher.kill()

@@ -1,0 +1,1 @@
+"""Starts and watches the rank processes of one node. Start with ``processes``."""

@@ -1,0 +1,240 @@
+"""The commands of `keepstep exec` on one node.
+
+- A command starts at the first call for its input or output. The server has recorded it by then.
+- It ends, with all that it has started, if its client is silent for ``LEASE_S``.
+- Calls for input and output can be repeated. Output is read only on request, so a slow client slows the command and fills no memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shlex
+import socket
+import subprocess
+import termios
+import threading
+from io import FileIO
+
+from keepstep.common.validation.limits import EXEC_LEASE_S as LEASE_S
+from keepstep.common.validation.secret_masking import EchoStream, Mask, Stream
+from keepstep.launcher.launcher import START_SCRIPT
+from keepstep.protocol.messages import MESSAGE_BYTES, ExecExited, Interrupt, StartExec, decode_untrusted, encode
+from workers.agent.ranks.job_environment import JobEnvironment
+from workers.agent.ranks.launcher_client import LauncherClient
+from workers.contract.execs import CHUNK_BYTES, WAIT_S, ExecInput, ExecOrder, ExecOutput, Terminal
+from workers.launchers.rank_environment import exec_environment
+
+MAX_EXECS = 16  # of one job on one node
+CUT_SHORT = 125  # the exit code if the command's own is unknown
+GONE = f"the command was ended, because the job left its node or its client was silent for {LEASE_S:g} s; run it again"
+
+
+class Execs:
+    """Every call raises ValueError with a message for the user if it is not possible."""
+
+    def __init__(self, mask: Mask, environment: JobEnvironment, launcher: LauncherClient) -> None:
+        self._mask = mask
+        self._environment = environment
+        self._launcher = launcher
+        self._orders: dict[str, ExecOrder] = {}
+        self._started: dict[str, _Exec] = {}
+        self._leases: dict[str, asyncio.TimerHandle] = {}
+
+    def open(self, order: ExecOrder) -> str:
+        """Accept a command without starting it. Returns it as text, with secrets masked."""
+        self._variables(order.rank)
+        if len(self._orders) >= MAX_EXECS:
+            raise ValueError(f"the node of rank {order.rank} already runs {MAX_EXECS} commands in this job; end one of them")
+        self._orders[order.token] = order
+        self._renew(order.token)
+        return shlex.join(map(self._mask.text, order.command))
+
+    async def write(self, token: str, given: ExecInput) -> int:
+        """Pass on input. Returns how many bytes the command has accepted since its start."""
+        return await self._running(token).write(given)
+
+    async def read(self, token: str, number: int) -> ExecOutput:
+        """Return the next piece of output, or the last one again."""
+        return await self._running(token).read(number)
+
+    def end(self, token: str) -> None:
+        if self._orders.pop(token, None) is not None:
+            self._leases.pop(token).cancel()
+        if (running := self._started.pop(token, None)) is not None:
+            running.end()
+
+    def close(self) -> None:
+        for token in list(self._orders):
+            self.end(token)
+
+    def _variables(self, rank: int) -> dict[str, str]:
+        if rank not in self._environment.rank_variables:
+            raise ValueError(f"rank {rank} has not started yet; try again when the job runs")
+        return self._environment.rank_variables[rank]
+
+    def _renew(self, token: str) -> None:
+        if token in self._leases:
+            self._leases[token].cancel()
+        self._leases[token] = asyncio.get_running_loop().call_later(LEASE_S, self.end, token)
+
+    def _running(self, token: str) -> _Exec:
+        if (order := self._orders.get(token)) is None:
+            raise ValueError(GONE)
+        self._renew(token)
+        if token not in self._started:
+            try:
+                self._started[token] = _Exec(order, self._launcher, self._mask, exec_environment(self._variables(order.rank)))
+            except OSError as error:
+                raise ValueError(f"the node of rank {order.rank} cannot start the command: {error}") from error
+        return self._started[token]
+
+
+class _Exec:
+    """A started command. With a terminal, it has one stream of output, otherwise two."""
+
+    def __init__(self, order: ExecOrder, launcher: LauncherClient, mask: Mask, env: dict[str, str]) -> None:
+        self._reading, self._writing = asyncio.Lock(), asyncio.Lock()
+        self._accepted, self._last, self._ended = 0, ExecOutput(-1), False
+        self._exit_code: int | None = None
+        self._has_terminal = order.terminal is not None
+        self._why_cut_short = b""
+        with contextlib.ExitStack() as theirs, contextlib.ExitStack() as ours:
+            self._link, link = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            ours.enter_context(self._link).setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
+            theirs.enter_context(link)
+            own, streams = _terminal(order.terminal) if order.terminal else _pipes()
+            self._stdin, *outputs = (ours.enter_context(FileIO(fd, "w" if fd == own[0] else "r")) for fd in own)
+            for fd in set(streams):
+                theirs.callback(os.close, fd)
+            for fd in (*own, self._link.fileno()):
+                os.set_blocking(fd, False)
+            self._outputs = [(file, (EchoStream if order.terminal else Stream)(mask)) for file in outputs]
+            env |= {"TERM": order.terminal.term} if order.terminal else {}
+            socket.send_fds(self._link, [encode(StartExec(list(order.command), str(launcher.cwd), env))], streams)
+            _start_parent(launcher, link, streams[2])
+            self._files = ours.pop_all()
+
+    async def write(self, given: ExecInput) -> int:
+        if given.terminal is not None and self._has_terminal and not self._stdin.closed:
+            termios.tcsetwinsize(self._stdin, (given.terminal.rows, given.terminal.columns))
+        if given.interrupt:
+            with contextlib.suppress(OSError):
+                self._link.send(encode(Interrupt()))
+        if given.data or given.close:
+            async with self._writing:
+                await self._feed(given)
+        return self._accepted
+
+    async def _feed(self, given: ExecInput) -> None:
+        if given.offset > self._accepted:
+            raise ValueError(f"offset: is {given.offset}, but the command has only got {self._accepted} bytes; continue from there")
+        if rest := given.data[self._accepted - given.offset :]:
+            try:
+                await _ready([self._stdin.fileno()], write=True)
+                self._accepted += self._stdin.write(rest) or 0
+            except (OSError, ValueError):  # the command reads no more
+                self._accepted += len(rest)
+        if given.close and self._accepted >= given.offset + len(given.data):
+            self._stdin.close()
+
+    async def read(self, number: int) -> ExecOutput:
+        async with self._reading:
+            if number == self._last.number + 1 and self._last.exit_code is None:
+                if self._exit_code is None and not self._ended:
+                    await _ready([self._link.fileno(), *(file.fileno() for file, _ in self._outputs if not file.closed)])
+                if self._ended:
+                    raise ValueError(GONE)
+                self._last = self._take(number)
+            elif number != self._last.number:
+                raise ValueError(f"number: is {number}, but the last piece of output was {self._last.number}; only one client can read it")
+            return self._last
+
+    def _take(self, number: int) -> ExecOutput:
+        """Look for the exit first: after it, empty streams prove that the output is complete."""
+        self._check_exit()
+        chunks = [_available(file) for file, _ in self._outputs]
+        if self._exit_code is None or any(chunks):
+            stdout, *stderr = (stream.feed(chunk) for chunk, (_, stream) in zip(chunks, self._outputs, strict=True))
+            return ExecOutput(number, stdout, b"".join(stderr))
+        stdout, *stderr = (stream.end() for _, stream in self._outputs)
+        return ExecOutput(number, stdout, b"".join(stderr) + self._why_cut_short, self._exit_code)
+
+    def _check_exit(self) -> None:
+        if self._exit_code is not None:
+            return
+        try:
+            self._exit_code = decode_untrusted(self._link.recv(MESSAGE_BYTES), ExecExited).code
+        except BlockingIOError:
+            return
+        except (OSError, ValueError):
+            self._exit_code = CUT_SHORT
+            self._why_cut_short = b"keepstep: the command was cut short, because its parent process on the node ended; run it again\n"
+
+    def end(self) -> None:
+        """Close the socket, which makes the parent kill the command. Files close when no call waits for them any more."""
+        self._ended = True
+        with contextlib.suppress(OSError):
+            self._link.shutdown(socket.SHUT_RDWR)
+        self._closing = asyncio.create_task(self._close())
+
+    async def _close(self) -> None:
+        async with self._reading, self._writing:
+            self._files.close()
+
+
+def _start_parent(launcher: LauncherClient, link: socket.socket, errors: int) -> None:
+    parent = subprocess.Popen(
+        launcher.runtime.command(START_SCRIPT, "exec", str(link.fileno())),
+        pass_fds=[link.fileno()],
+        env=launcher.variables,
+        cwd=launcher.cwd,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        stderr=errors,
+        start_new_session=True,
+    )
+    threading.Thread(target=parent.wait, name="exec", daemon=True).start()
+
+
+def _terminal(size: Terminal) -> tuple[list[int], list[int]]:
+    """Return our descriptors, input first, and the command's three."""
+    ours, theirs = os.openpty()
+    termios.tcsetwinsize(ours, (size.rows, size.columns))
+    return [ours, os.dup(ours)], [theirs] * 3
+
+
+def _pipes() -> tuple[list[int], list[int]]:
+    stdin, stdout, stderr = os.pipe(), os.pipe(), os.pipe()
+    return [stdin[1], stdout[0], stderr[0]], [stdin[0], stdout[1], stderr[1]]
+
+
+def _available(file: FileIO) -> bytes:
+    """Return what can be read at once. Closes the file at its end."""
+    data = b""
+    while len(data) < CHUNK_BYTES and not file.closed:
+        try:
+            chunk = file.read(CHUNK_BYTES - len(data))
+        except OSError:  # a terminal ends like this
+            chunk = b""
+        if chunk is None:
+            break
+        if not chunk:
+            file.close()
+        data += chunk
+    return data
+
+
+async def _ready(fds: list[int], write: bool = False) -> None:
+    """Wait until one of the files can be read or written, at most WAIT_S."""
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    add, remove = (loop.add_writer, loop.remove_writer) if write else (loop.add_reader, loop.remove_reader)
+    for fd in fds:
+        add(fd, ready.set)
+    try:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(ready.wait(), WAIT_S)
+    finally:
+        for fd in fds:
+            remove(fd)

@@ -1,0 +1,129 @@
+"""Holds back a restart until the ended ranks have released their GPUs. The driver may need longer than their processes.
+
+We compare the memory that no running process owns with the same number before the first launch. So a desktop or a command of
+``keepstep exec`` delays nothing, and the rule still works in a container, where the driver's pids are not ours.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.accelerators.vendors import Vendor, identify_gpus, node_vendor
+from keepstep.reasons import EventReason
+from keepstep.system.process_tree import os_state
+from workers.agent.node_context import NodeContext
+from workers.agent.ranks.launcher_client import LauncherClient
+from workers.agent.ranks.processes import RankProcesses
+from workers.contract.messages import RankReport
+from workers.health.child_client import Probe
+from workers.system.background import in_thread
+
+RELEASE_S = 60.0
+FITS_S = 300.0  # a script that reports no steps has trained if it ran this long
+ANSWER_S = 5.0  # for the driver; then the ranks start without this check
+POLL_S = 0.2
+TOLERANCE = 0.02  # of a GPU's memory
+GB = 1 << 30
+
+
+class GpuOccupied(Exception):
+    """The node cannot run the job, because its GPUs stay occupied."""
+
+
+@dataclass(frozen=True)
+class Unowned:
+    """The bytes of a GPU that no running process owns, out of ``total``. ``pids``: that the driver lists, but that we don't see running."""
+
+    size: int
+    total: int
+    pids: tuple[int, ...]
+
+
+def gpus_of_job(reading: Mapping[str, Any], vendor: Vendor, env: Mapping[str, str]) -> dict[str, Any]:
+    """Return the GPUs of a probe's reading that ``env`` selects by number, UUID or the start of a UUID. Leave out what is in doubt."""
+    names = identify_gpus(vendor, env)
+    uuids = tuple(name for name in names if name.startswith("GPU-"))
+    return {index: gpu for index, gpu in reading.items() if index in names or gpu["uuid"].startswith(uuids)}
+
+
+def _unowned(gpu: Mapping[str, Any]) -> Unowned:
+    running = {pid: size for pid, size in gpu["processes"].items() if os_state(int(pid)) not in (None, "Z")}
+    size = max(0, gpu["used"] - sum(running.values()))  # the driver does not read both at the same moment
+    return Unowned(size, gpu["total"], tuple(int(pid) for pid in gpu["processes"] if pid not in running))
+
+
+def _has_trained(rank: RankReport) -> bool:
+    if rank.reports_steps:
+        return rank.first_step_at is not None
+    return (rank.ended_at or time.time()) - (rank.started_at or math.inf) > FITS_S
+
+
+def leftovers(now: Mapping[str, Unowned], before: Mapping[str, int]) -> str:
+    """Describe the GPUs that have more unowned memory than ``before``; empty if there are none."""
+    found = []
+    for index, gpu in now.items():
+        if (more := gpu.size - before.get(index, gpu.size)) > TOLERANCE * gpu.total:
+            owner = f"process {', '.join(map(str, gpu.pids))}" if gpu.pids else "the driver names no process"
+            found.append(f"GPU {index} still holds {more / GB:.1f} GB ({owner})")
+    return ", ".join(found)
+
+
+class GpuMemory:
+    def __init__(self, context: NodeContext, launcher: LauncherClient, ranks: RankProcesses) -> None:
+        self._context = context
+        self._launcher = launcher
+        self._ranks = ranks
+        self._vendor = node_vendor() if context.spec.resources.gpus_per_node else None
+        self._probe, self._closed = Probe(ANSWER_S), threading.Event()
+        self._before: dict[str, int] = {}  # unowned bytes by GPU
+        self._tolerated: dict[str, int] = {}  # the same when the last ranks started, if they had to start beside leftovers
+        self._wait: asyncio.Task[None] | None = None
+        self._generation = -1  # that ``_wait`` is for
+
+    async def released(self, generation: int, wait_s: float) -> bool:
+        """Return whether ``generation`` may start. Call again if not. Raises GpuOccupied."""
+        if self._vendor is None:
+            return True
+        if self._wait is None or (self._wait.done() and generation != self._generation):
+            trained = any(map(_has_trained, self._ranks.reports()))
+            self._wait = asyncio.create_task(in_thread(self._await_release, self._vendor, trained))
+        self._generation, wait = generation, self._wait
+        await asyncio.wait([wait], timeout=wait_s)
+        if wait.done():
+            wait.result()
+        return wait.done()
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def _await_release(self, vendor: Vendor, trained: bool) -> None:
+        """The job may fit beside what is left, so it gets one try. If it then finishes no step, the node is to blame."""
+        deadline, tried = time.monotonic() + RELEASE_S, bool(self._tolerated) and not trained
+        if trained:  # it fits, so don't wait for the same memory again
+            self._before |= self._tolerated
+        with closing(self._probe):
+            while (held := leftovers(now := self._read(vendor), self._before)) and not tried and time.monotonic() < deadline:
+                if self._closed.wait(POLL_S):
+                    return
+        remedy = "Look for the owner with nvidia-smi or amd-smi, or reset the GPU"
+        if held and tried:
+            raise GpuOccupied(f"{held} of ended ranks, and new ranks finished no step beside that. {remedy}")
+        if held:
+            spec, index = self._context.spec, self._context.index
+            node = next(place.label for place in spec.nodes if place.index == index)
+            text = f"on node {node}, {held} after a wait of {RELEASE_S:g} s. The ranks restart, but may run out of memory. {remedy}"
+            self._context.notes.add(spec.processes_on(index)[0], EventReason.LONG_PAUSE, text)
+        self._tolerated = {index: gpu.size for index, gpu in now.items() if held}
+        self._before |= {index: min(gpu.size, self._before.get(index, gpu.size)) for index, gpu in now.items()}
+
+    def _read(self, vendor: Vendor) -> dict[str, Unowned]:
+        """Return the job's GPUs; none if the driver does not answer. The node's monitor reports that."""
+        reading = self._probe.read(ANSWER_S, f"probes.{vendor.probe}.read_memory")
+        return {index: _unowned(gpu) for index, gpu in gpus_of_job(reading, vendor, self._launcher.variables).items()}

@@ -1,0 +1,95 @@
+"""The secrets and variables of a job on one node. ``rank_environment`` has the rules."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+from keepstep.accelerators.confinement import confine_variables
+from keepstep.accelerators.nccl_config import configures_interface
+from keepstep.common.validation.env_expansion import Expansion
+from keepstep.common.validation.secret_detection import exposed
+from keepstep.protocol.messages import StartRank
+from keepstep.reasons import EventReason
+from workers.agent.node_context import NodeContext
+from workers.contract.agent_messages import LaunchOrder
+from workers.contract.secrets import Secrets
+from workers.launchers.rank_environment import expand_for_rank, launcher_environment, node_environment, rank_environment
+from workers.preparation.runtime import Runtime
+from workers.preparation.working_dir import saved_folder
+
+MAX_VARIABLE_NOTES = 5
+
+
+class JobEnvironment:
+    """Builds the variables of the launcher and of each rank, and masks the secrets in them."""
+
+    def __init__(self, context: NodeContext, interface: str | None) -> None:
+        self._context = context
+        self._interface = interface
+        self._node_variables = node_environment(os.environ)  # what the job's ``env`` builds on
+        self._noted_texts: set[str] = set()
+        self.secrets = Secrets()
+        # The job's ``env``, as the launcher has it
+        self.job_variables = Expansion(context.spec.env, self._node_variables).values
+        # What each rank got at its newest start, in addition to the launcher's variables
+        self.rank_variables: dict[int, dict[str, str]] = {}
+
+    def use_secrets(self, secrets: Secrets) -> None:
+        """Give these secrets to the ranks that start from now on. Earlier values stay masked."""
+        spec = self._context.spec
+        confined = confine_variables(secrets.values, spec.resources.gpus_per_node, os.environ)
+        self.secrets = Secrets(confined)
+        expanded = expand_for_rank(spec.env, self._node_variables, self.secrets.values).values
+        exposed_values = [expanded[name] for name in exposed(expanded)]
+        self._context.mask.add(self.secrets.values.values(), exposed_values)
+
+    def prepare_launcher(self, runtime: Runtime, cwd: Path) -> dict[str, str]:
+        """Expand the job's ``env`` for a new launcher, and return all its variables."""
+        without_job = self._build_launcher_variables({}, runtime, cwd)
+        self._node_variables = runtime.variables_inside(without_job) | {"PWD": str(cwd)}
+        self.job_variables = Expansion(self._context.spec.env, self._node_variables).values
+        return self._build_launcher_variables(self.job_variables, runtime, cwd)
+
+    def _build_launcher_variables(self, of_job: dict[str, str], runtime: Runtime, cwd: Path) -> dict[str, str]:
+        context = self._context
+        nccl_file = configures_interface({**os.environ, **of_job}, cwd, in_container=bool(runtime.prefix))
+        spec = replace(context.spec, env=of_job)
+        return launcher_environment(os.environ, spec, context.mark, self._interface, str(context.tmp), runtime, nccl_file)
+
+    def prepare_rank(self, number: int, order: LaunchOrder, cwd: Path, staged: str | None) -> StartRank:
+        """Record a rank's variables, and return the message that starts it with them."""
+        spec = replace(self._context.spec, env=self.job_variables)
+        position, local_rank = divmod(number, spec.resources.processes_per_node)
+        shm = str(self._context.shm)
+        saved = str(saved_folder(cwd))
+        env = dict(self.secrets.values)
+        env |= rank_environment(spec, position, local_rank, order, shm, saved, staged)
+        overrides = self._expand_overrides(number, env)
+        env |= overrides
+        self.rank_variables[number] = env
+        secret_names = list(self.secrets.values)
+        exposed_names = exposed(spec.env | overrides)
+        return StartRank(number, order.generation, env, secret_names, exposed_names, arguments=list(order.arguments), cold=bool(overrides))
+
+    def _expand_overrides(self, number: int, of_rank: dict[str, str]) -> dict[str, str]:
+        """Return the part of the job's ``env`` that differs between this rank and the launcher."""
+        spec = self._context.spec
+        expansion = expand_for_rank(spec.env, self._node_variables, of_rank)
+        overrides = {name: value for name, value in expansion.values.items() if value != self.job_variables[name]}
+        for text in list(expansion.problems.values())[:MAX_VARIABLE_NOTES]:
+            self._note_once(number, EventReason.VARIABLE_IGNORED, text)
+        if overrides:
+            text = (
+                f"env.{min(overrides)} uses a secret or a variable of the rank, so each rank "
+                "starts a new interpreter; to start faster, read that in your script instead"
+            )
+            self._note_once(number, EventReason.COLD_START, text)
+        return confine_variables(overrides, spec.resources.gpus_per_node, os.environ)
+
+    def _note_once(self, number: int, reason: EventReason, text: str) -> None:
+        """Add a note only for the first rank that it concerns."""
+        if text not in self._noted_texts:
+            self._noted_texts.add(text)
+            self._context.notes.add(number, reason, text)

@@ -1,0 +1,276 @@
+"""Starts a node's launcher, gives it orders, and tracks whether it can start ranks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from pathlib import Path
+from typing import Protocol
+
+from keepstep.command.program import parse_python
+from keepstep.command.translation import rank_command
+from keepstep.protocol import messages
+from keepstep.protocol.report import ErrorReport
+from keepstep.rank.reporting.errors import read_error
+from keepstep.reasons import EventReason
+from keepstep.system.process_tree import adopt_orphans, end_orphans
+from workers.agent.node_context import NodeContext
+from workers.agent.ranks.job_environment import JobEnvironment
+from workers.agent.ranks.rendezvous import RendezvousStores
+from workers.launchers.launcher_link import LauncherLink
+from workers.launchers.warm_launchers import WarmLauncher
+from workers.preparation.runtime import NODE_RUNTIME, Runtime
+from workers.system.processes import end_group
+
+STOP_S = 10.0  # if the launcher has not ended its ranks by then, we kill it
+MAX_EARLY_EXITS = 3
+OUTPUT_CHARACTERS = 500  # that we quote from a launcher that never got ready
+
+
+class RankListener(Protocol):
+    """Learns what happens to the ranks of a launcher."""
+
+    @property
+    def living(self) -> bool: ...
+    def on_forked(self, number: int, generation: int, pid: int) -> None: ...
+    def on_exited(self, number: int, pid: int, at: float, code: int) -> None: ...
+    def on_store_ended(self) -> None: ...
+    def on_launcher_lost(self) -> None: ...
+
+
+class LauncherClient:
+    """The agent's handle on its launcher. After that has exited, ``start`` starts the next one."""
+
+    def __init__(self, context: NodeContext, environment: JobEnvironment) -> None:
+        self._context = context
+        self._environment = environment
+        self._link = LauncherLink(self._on_report, self._on_exit)
+        self._listener: RankListener | None = None  # a warm-up has no ranks
+        self.stores = RendezvousStores(self._link.send)
+
+        # How it starts
+        self.runtime = NODE_RUNTIME
+        self._warm: WarmLauncher | None = None
+        self.cwd = Path()
+        self.variables: dict[str, str] = {}
+
+        # Whether it works
+        self.ready = False
+        self.problem: str | None = None
+        self.error: ErrorReport | None = None  # the exception behind ``problem``
+        self.job_is_at_fault = False  # its command is bad, or its runtime lacks the framework
+        self._early_exits = 0  # of launchers that were never ready
+        self._failed_stores = 0  # in a row
+
+        # The processes below it
+        self._expects_ranks = False
+        self._starts_ranks_cold = False  # each rank needs a new interpreter
+        self._pending_kills: dict[int, asyncio.Future[list[int]]] = {}  # by generation
+        self._other_children: frozenset[int] | None = None  # None: we adopt no orphans
+        self.survivors: list[int] = []  # the pids that ``close`` could not end
+
+    @property
+    def is_alive(self) -> bool:
+        return self._link.is_open
+
+    @property
+    def pid(self) -> int | None:
+        """The pid of the newest launcher."""
+        return self._link.process.pid if self._link.process is not None else None
+
+    @property
+    def may_have_ranks(self) -> bool:
+        return self.is_alive and self._expects_ranks
+
+    @property
+    def runs_script_in_fork(self) -> bool:
+        """Whether ranks run the script in the interpreter that they inherit from the launcher."""
+        return self._runs_python and not self._starts_ranks_cold
+
+    @property
+    def _runs_python(self) -> bool:
+        spec = self._context.spec
+        command = rank_command(spec.framework, spec.command)
+        return parse_python(command, self.runtime.python) is not None
+
+    # start and end
+
+    def report_to(self, listener: RankListener) -> None:
+        self._listener = listener
+
+    def adopt_orphans(self) -> None:
+        """Become the parent of all that a launcher leaves behind, so that we can end it."""
+        self._other_children = adopt_orphans()
+
+    def use_runtime(self, runtime: Runtime, warm: WarmLauncher | None) -> None:
+        """Start launchers in ``runtime`` from now on, as forks of ``warm`` if there is one."""
+        self.runtime = runtime
+        self._warm = warm
+
+    def start(self, cwd: Path) -> None:
+        """Start a launcher. It is ``ready`` once it has imported the framework. Raises OSError."""
+        spec = self._context.spec
+        config = messages.LauncherConfig(
+            spec.framework,
+            list(spec.command),
+            str(cwd),
+            str(self._context.shm),
+            list(self._environment.secrets.values),
+            nodes=spec.resources.nodes,
+            processes_per_node=spec.resources.processes_per_node,
+            gpus_per_node=spec.resources.gpus_per_node,
+        )
+        variables = self._environment.prepare_launcher(self.runtime, cwd)
+        warm = None if self._early_exits else self._warm
+        self._link.start(self.runtime, config, variables, warm, spec.project or spec.job_id)
+        self.cwd = cwd
+        self.variables = variables
+        self._expects_ranks = False
+
+    def give_up(self, problem: str) -> None:
+        """Report that this node cannot start ranks."""
+        self.ready = False
+        self.problem = problem
+        self._context.notify_change()
+
+    async def kill(self) -> list[int]:
+        """Kill the launcher and its ranks. Return its pid if it does not end."""
+        if self._link.process is None:
+            return []
+        return await self._link.kill(STOP_S)
+
+    def close(self) -> None:
+        """End the launcher and everything below it."""
+        self._link.close()
+        self.survivors = self._end_leftovers()
+
+    def _end_leftovers(self) -> list[int]:
+        """End what a launcher has left behind. Return the pids that did not end."""
+        survivors = end_group(f"{self._context.spec.key}.{self._context.index}")
+        if self._other_children is not None:
+            end_orphans(self._other_children)
+        return survivors
+
+    # orders
+
+    def expect_ranks(self) -> None:
+        """Record that a launch begins. Even one that fails halfway needs ``kill_ranks``."""
+        self._expects_ranks = True
+
+    def start_rank(self, start: messages.StartRank, log_fd: int) -> None:
+        """Ask for a rank's process. Raises ConnectionError if the launcher has exited."""
+        if start.cold:
+            self._starts_ranks_cold = True
+        self._link.send(start, (log_fd,))
+
+    def terminate_ranks(self, spared: list[int]) -> None:
+        with contextlib.suppress(ConnectionError):  # the launcher has exited, and its ranks with it
+            self._link.send(messages.Terminate(spared=spared))
+
+    async def kill_ranks(self, generation: int) -> list[int]:
+        """Kill every process of every rank. Return the pids that are stuck in the kernel.
+
+        Raises TimeoutError if the launcher does not answer, and CancelledError if it exits.
+        """
+        if generation not in self._pending_kills:
+            self._pending_kills[generation] = asyncio.get_running_loop().create_future()
+            self._link.send(messages.Kill(generation))
+        return await asyncio.wait_for(asyncio.shield(self._pending_kills[generation]), STOP_S)
+
+    # reports
+
+    def _on_report(self, report: messages.Report) -> None:
+        match report:
+            case messages.Ready():
+                self._on_ready(report)
+            case messages.Forked(rank, generation, pid) if self._listener:
+                self._listener.on_forked(rank, generation, pid)
+            case messages.Exited(rank, pid, at, code) if self._listener:
+                self._listener.on_exited(rank, pid, at, code)
+            case messages.Crashed():
+                self._give_up_with_error("its launcher crashed", self._take_error())
+            case messages.StoreOpened(generation, 0):
+                self.stores.ended(generation)
+                self._count_failed_store()
+            case messages.StoreOpened(generation, port):
+                self._failed_stores = 0
+                self.stores.listens(generation, port)
+            case messages.StoreEnded(generation):
+                self.stores.ended(generation)
+                if self._listener:
+                    self._listener.on_store_ended()
+            case messages.Killed(generation, stuck):
+                kill = self._pending_kills.pop(generation, None)
+                if kill is not None and not kill.done():
+                    kill.set_result(stuck)
+
+    def _on_ready(self, report: messages.Ready) -> None:
+        spec = self._context.spec
+        self.ready = report.problem is None
+        self.problem = report.problem
+        has_untried_runtime = spec.runtime is not None and spec.first_generation == 0
+        self.job_is_at_fault = report.bad_command or (has_untried_runtime and not self.ready)
+        why_cold = report.cold
+        if self._warm is not None and not self._runs_python:
+            why_cold = "the command does not run a script with the runtime's own `python`"
+        for text in self._explain_slow_starts(report, why_cold):
+            self._context.notes.add(0, EventReason.COLD_START, text)
+        self._starts_ranks_cold = why_cold is not None
+        self._context.notify_change()
+
+    def _explain_slow_starts(self, report: messages.Ready, why_cold: str | None) -> list[str]:
+        """Return sentences for the user. Only the first node says what holds for all nodes."""
+        is_first = self._context.index == 0
+        texts = []
+        if is_first:
+            for library, reason in report.left_to_ranks.items():
+                texts.append(f"each start of the ranks has to import {library} again: {reason}")
+        if self.ready and self._link.not_warm is not None:
+            effect = f"a node had to import {self._context.spec.framework} for this job"
+            texts.append(f"{effect}, which takes seconds: {self._link.not_warm}")
+        if is_first and why_cold is not None and not self._starts_ranks_cold:
+            effect = "each start of the ranks has to repeat the script's imports"
+            texts.append(f"{effect}, because they need a new interpreter: {why_cold}")
+        return texts
+
+    def _on_exit(self, code: int) -> None:
+        """Clean up after a launcher. Its ranks and its stores have died with it."""
+        self._count_early_exit(code)
+        self.ready = False
+        self._end_leftovers()
+        if self._listener:
+            self._listener.on_launcher_lost()
+        self.stores.clear()
+        for kill in self._pending_kills.values():
+            kill.cancel()
+        self._pending_kills.clear()
+        self._context.notify_change()
+
+    def _count_early_exit(self, code: int) -> None:
+        """Give up after MAX_EARLY_EXITS, because the environment or the framework is broken."""
+        self._early_exits = 0 if self.ready else self._early_exits + 1
+        if self._early_exits >= MAX_EARLY_EXITS and self.problem is None:
+            output = self._context.shm_files.launcher_output().read_text(errors="replace")
+            last_output = output.strip()[-OUTPUT_CHARACTERS:] or "no output"
+            exits = f"its launcher exited {self._early_exits} times before it was ready"
+            self.problem = f"{exits}, at last with {code}: {last_output}"
+
+    def _count_failed_store(self) -> None:
+        """Give up after a crash, or after MAX_EARLY_EXITS."""
+        error = self._take_error()
+        self._failed_stores += 1
+        if self._listener and self._listener.living:
+            return  # only their restart needs that store
+        if self._failed_stores >= MAX_EARLY_EXITS or (error and error.is_internal):
+            self._give_up_with_error("its rendezvous store exited at its start", error)
+
+    def _take_error(self) -> ErrorReport | None:
+        file = self._context.shm_files.launcher_error()
+        error = read_error(file)
+        with contextlib.suppress(OSError):
+            file.unlink()
+        return error
+
+    def _give_up_with_error(self, problem: str, error: ErrorReport | None) -> None:
+        self.error = self._context.mask.message(error) if error else None
+        self.give_up(f"{problem}: {self.error.summary}" if self.error else problem)

@@ -1,0 +1,411 @@
+"""The rank processes of one node: started through the launcher, watched through their status pages, and reported to the coordinator.
+
+Only one generation runs at a time. Before we signal a rank, we mark its report as ours. ``stop`` returns only when no process of any rank
+is left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from keepstep.accelerators.vendors import NUMBERING, NVIDIA, identify_gpus, node_vendor
+from keepstep.launcher.drills import inject, remove_cgroup
+from keepstep.protocol.notes import notes
+from keepstep.protocol.sanitizing import cut_text
+from keepstep.protocol.status_page import StatusPage
+from keepstep.reasons import EventReason
+from keepstep.system.process_tree import send_signal
+from workers.agent.node_context import NodeContext
+from workers.agent.ranks.job_environment import JobEnvironment
+from workers.agent.ranks.launcher_client import LauncherClient
+from workers.agent.ranks.rank_reports import Window, urgent
+from workers.agent.ranks.watched_rank import WatchedRank
+from workers.contract.agent_messages import LaunchOrder, MergedVerdict
+from workers.contract.messages import RankReport, RankState
+from workers.evidence.stacks import Evidence
+from workers.logs.capture import LogPump, log_name
+from workers.logs.fatal_lines import LastWords
+from workers.logs.object_store import RemoteLogs
+from workers.network.tcp_ports import ReservedPorts
+from workers.policy.integrity.verification import merge_verdicts
+from workers.preparation.working_dir import saved_folder
+from workers.storage.folders import local_path
+
+LOG_FLUSH_S = 5.0  # at shutdown, for storage to accept the last output
+NOTE_CHARACTERS = 4000
+
+
+def open_ranks(context: NodeContext, environment: JobEnvironment, launcher: LauncherClient) -> RankProcesses:
+    """Start the threads that capture the ranks' output, and listen to the launcher."""
+
+    def note_lost_output(rank: int, text: str) -> None:
+        context.notes.add(rank, EventReason.RECORD_INCOMPLETE, text)
+
+    remote_logs = None
+    if not context.storage.is_local:
+        remote_logs = RemoteLogs(context.spec.storage_url, context.home)
+    log_pump = LogPump(note_lost_output, context.mask, remote_logs)
+    ranks = RankProcesses(context, environment, launcher, log_pump, remote_logs)
+    launcher.report_to(ranks)
+    return ranks
+
+
+class RankProcesses:
+    """Starts, watches and stops the ranks of a node's newest generation."""
+
+    def __init__(
+        self, context: NodeContext, environment: JobEnvironment, launcher: LauncherClient, log_pump: LogPump, remote_logs: RemoteLogs | None
+    ) -> None:
+        self._context = context
+        self._environment = environment
+        self._launcher = launcher
+        self._log_pump = log_pump
+        self.remote_logs = remote_logs
+        self.master_port = ReservedPorts()
+        self.peer_ports = ReservedPorts()
+        self._reported_notes: frozenset[str] = frozenset()  # names of the ranks' notes
+        self._drill_cgroup: Path | None = None  # of the newest oom drill
+        self._agent_drill: str | None = None
+
+        # Each launch replaces these
+        self.generation = context.spec.first_generation - 1
+        self.order: LaunchOrder | None = None
+        self.evidence = Evidence()
+        self.separates_replicas = False
+        self._ranks: dict[int, WatchedRank] = {}
+        self._uses_own_store = False  # our launcher serves the generation's store
+
+    # start and stop
+
+    def launch(self, order: LaunchOrder, staged: str | None) -> None:
+        """Start the ranks of a generation. Their pids follow later.
+
+        Raises ConnectionError if the launcher has exited.
+        """
+        context = self._context
+        position = context.spec.positions[context.index]
+        recent_times = {number: rank.window.recent for number, rank in self._ranks.items()}
+        self.generation = order.generation
+        self.order = order
+        self.evidence = Evidence()
+        self.separates_replicas = False
+        self._ranks = {}
+        self._uses_own_store = order.agent_store and position == 0
+
+        self._launcher.expect_ranks()
+        context.notes.mark_launch()
+        context.shm_files.separate_replicas().unlink(missing_ok=True)
+        if order.restore.separates_replicas:
+            self.separate_replicas()
+        for number in context.all_ranks:
+            self._start(number, order, staged, recent_times=recent_times.get(number))
+
+    def restart(self, number: int, restarts: int) -> None:
+        """Replace the process of a serving rank that has restarted ``restarts`` times. If it still runs, kill it: the next call finds it
+        ended, so two never run at once."""
+        rank = self._ranks[number]
+        if rank.report.restarts != restarts:
+            return
+        if rank.report.ended_at is not None:
+            self._start(number, rank.order, None, restarts=restarts + 1)
+        elif rank.report.pid is not None:
+            send_signal(rank.report.pid, signal.SIGKILL)
+
+    def _start(self, number: int, order: LaunchOrder, staged: str | None, **known: Any) -> None:
+        """Start one rank. ``known``: fields of its first report."""
+        context = self._context
+        files = context.shm_files
+        for file_of in (files.error, files.status_page, files.protection, files.first_update):
+            file_of(number).unlink(missing_ok=True)
+        report = replace(self._make_first_report(number, order.generation), **known)
+        last_words = LastWords(has_gpus=bool(context.spec.resources.gpus_per_node))
+        window = Window(report.recent_times)
+        folders = self._list_written_folders()
+        self._ranks[number] = WatchedRank(report, order, window, context.shm, folders, last_words)
+        log_file = context.home / log_name(context.spec.attempt, order.generation, number)
+        log_fd = self._log_pump.open(number, log_file, last_words)
+        start = self._environment.prepare_rank(number, order, self._launcher.cwd, staged)
+        try:
+            self._launcher.start_rank(start, log_fd)
+        finally:
+            os.close(log_fd)
+
+    def _make_first_report(self, number: int, generation: int) -> RankReport:
+        spec = self._context.spec
+        position, local_rank = divmod(number, spec.resources.processes_per_node)
+        place = spec.nodes[position]
+        report = RankReport(number, self._context.index, place.node_id, local_rank, generation, None, RankState.LAUNCHED)
+        report = replace(report, started_at=time.time(), node_name=place.name, role=spec.role_of(number))
+        if local_rank == 0 and spec.resources.gpus_per_node:
+            # As Ray assigned them, whatever the job's `env` claims.
+            gpus = identify_gpus(node_vendor() or NVIDIA, {**NUMBERING, **os.environ})
+            report = replace(report, node_gpus=gpus)
+        return report
+
+    def _list_written_folders(self) -> list[str]:
+        """Return the folders in which a rank may find its disk full."""
+        cwd = self._launcher.cwd
+        checkpoints = local_path(self._context.spec.storage_url)
+        temporary = self._environment.job_variables.get("TMPDIR") or self._context.tmp
+        folders = (cwd, saved_folder(cwd), checkpoints, temporary, self._context.shm)
+        return [str(folder) for folder in folders if folder is not None]
+
+    async def stop(self, generation: int) -> list[int]:
+        """Kill every process of every rank. Return the pids that are stuck in the kernel."""
+        for rank in self._ranks.values():
+            if rank.report.ended_at is None:
+                rank.report = replace(rank.report, signaled_by_us=True)
+        if not self._launcher.may_have_ranks:
+            return []  # a launcher that is still importing would take seconds to answer
+        try:
+            stuck = await self._launcher.kill_ranks(generation)
+        except TimeoutError:
+            return await self._launcher.kill()
+        except asyncio.CancelledError:  # the launcher exited, and its ranks with it
+            return []
+        if not stuck:  # all exits are reported by now, except those of a launch that failed halfway
+            for rank in self._ranks.values():
+                if rank.report.ended_at is None:
+                    self._record_kill(rank.report)
+        for number in self._ranks:
+            self._log_pump.close(number)
+        self._launcher.stores.ended(generation)
+        return stuck
+
+    def terminate(self) -> None:
+        """Send SIGTERM to each training rank, once. ``keepstep.launcher.termination`` decides which of its processes get it."""
+        living = [rank for rank in self._training if rank.report.ended_at is None]
+        if all(rank.report.signaled_by_us for rank in living):
+            return
+        for rank in living:
+            rank.report = replace(rank.report, signaled_by_us=True)
+        serving = [number for number, rank in self._ranks.items() if rank.report.serves]
+        self._launcher.terminate_ranks(spared=serving)
+
+    # reports of the launcher
+
+    def on_forked(self, number: int, generation: int, pid: int) -> None:
+        rank = self._ranks.get(number)
+        if rank is not None and rank.report.generation == generation:
+            rank.report = replace(rank.report, pid=pid)
+            self._restart_without_store()
+            self._context.notify_change()
+
+    def on_exited(self, number: int, pid: int, at: float, code: int) -> None:
+        rank = self._ranks.get(number)
+        if rank is None or rank.report.pid not in (None, pid):
+            return
+        rank.record_exit(at, code, self._log_pump.drain(number))
+        if code > 0 and not rank.report.signaled_by_us:
+            self._context.storage.writing.start(for_verdict=True)
+        self._read_notes()  # status pages are read only while ranks run
+        remove_cgroup(self._drill_cgroup)
+        self._context.notify_change()
+
+    def on_store_ended(self) -> None:
+        self._restart_without_store()
+
+    def on_launcher_lost(self) -> None:
+        """Report all ranks as ended, because they die with the launcher."""
+        for rank in self._ranks.values():
+            if rank.report.ended_at is None:
+                rank.report = replace(rank.report, launcher_lost=not rank.report.signaled_by_us)
+                self._record_kill(rank.report)
+
+    def _record_kill(self, report: RankReport) -> None:
+        """Record an end that the launcher will never report."""
+        self.on_exited(report.rank, report.pid or 0, time.time(), -signal.SIGKILL)
+
+    def _restart_without_store(self) -> None:
+        """Kill one rank if the store exits before all ranks have joined, so that all restart.
+
+        Otherwise they would wait for ``start_s``.
+        """
+        if not self._uses_own_store or self.generation in self._launcher.stores:
+            return
+        text = f"the rendezvous store of generation {self.generation} exited; its ranks restart"
+        for number, pid in self.pids().items():
+            report = self._ranks[number].report
+            if report.first_step_at is None and not report.signaled_by_us:
+                self._uses_own_store = False
+                self._context.notes.add(number, EventReason.COMPONENT_RESTARTED, text)
+                send_signal(pid, signal.SIGKILL)
+                return
+
+    # drills
+
+    def mark_agent_drill(self, fault: str) -> None:
+        """Show in all reports that a drill is about to kill the whole agent."""
+        self._agent_drill = fault
+        self._context.notify_change()
+
+    def drill(self, fault: str, number: int) -> str:
+        """Inject a fault into a rank. Raises ValueError if the rank is not running or the fault cannot work."""
+        rank = self._ranks.get(number)
+        pid = rank.report.pid if rank is not None and rank.report.ended_at is None else None
+        if rank is None or pid is None:
+            raise ValueError(f"rank {number} is not running")
+        if fault == "hang" and rank.report.serves:
+            raise ValueError(f"rank {number} serves from other threads than the one that this drill blocks; use the drill stop")
+        previous = rank.report
+        rank.report = replace(previous, drill=fault)  # set before the rank's end can be reported
+        python = self._launcher.runs_script_in_fork
+        limits_silence = self._context.spec.timeouts.silence_s is not None
+        hang_is_detected = previous.reports_steps or previous.counted or limits_silence
+        try:
+            description, cgroup = inject(fault, pid, python, hang_is_detected=hang_is_detected)
+        except (ValueError, OSError):
+            rank.report = previous
+            raise
+        self._drill_cgroup = cgroup or self._drill_cgroup
+        return f"rank {number}: {description}"
+
+    # observation
+
+    @property
+    def _training(self) -> list[WatchedRank]:
+        return [rank for rank in self._ranks.values() if not rank.report.serves]
+
+    @property
+    def living(self) -> bool:
+        return any(r.report.ended_at is None for r in self._ranks.values())
+
+    @property
+    def all_training(self) -> bool:
+        """Return whether every training rank is running and has finished a new step."""
+        return all(r.report.new_step_at is not None and r.report.ended_at is None for r in self._training)
+
+    @property
+    def all_succeeded(self) -> bool:
+        """Return whether this node has training ranks, and all have exited with code 0."""
+        return bool(self._training) and all(r.report.exit_code == 0 for r in self._training)
+
+    def reports(self) -> tuple[RankReport, ...]:
+        if self._agent_drill is not None:
+            return tuple(replace(r.report, drill=self._agent_drill) for r in self._ranks.values())
+        return tuple(r.report for r in self._ranks.values())
+
+    def verdict(self) -> MergedVerdict | None:
+        return merge_verdicts([rank.verdict for rank in self._training if rank.verdict])
+
+    def metrics(self) -> dict[str, float]:
+        """Return the newest metrics of the job's last and first rank, if they run here."""
+        metrics: dict[str, float] = {}
+        for rank in map(self._ranks.get, (self._context.spec.world_size - 1, 0)):
+            with contextlib.suppress(ValueError):
+                metrics |= rank.board.read().metrics if rank is not None and rank.board is not None else {}
+        return metrics
+
+    def finished_step(self) -> int:
+        """Return the newest step that a rank has finished. Any thread may call it."""
+        return max((board.step for rank in list(self._ranks.values()) if (board := rank.board)), default=0)
+
+    def pids(self) -> dict[int, int]:
+        """Return the process of each running rank."""
+        return {n: r.report.pid for n, r in self._ranks.items() if r.report.ended_at is None and r.report.pid is not None}
+
+    def ports(self) -> dict[int, int]:
+        """Return the rank behind each port of this node, if the strategy gives ranks their own."""
+        return {int(r.order.peers[number].rpartition(":")[2]): number for number, r in self._ranks.items() if r.order.peers}
+
+    def silent(self) -> dict[int, float]:
+        """Return the seconds since each rank last reported a step or phase."""
+        return {number: rank.signs.silent_s for number, rank in self._ranks.items()}
+
+    def excuse_silence(self) -> None:
+        """Count the ranks' silence from now on, because they had to wait for us."""
+        for rank in self._ranks.values():
+            rank.signs.shown_at = time.monotonic()
+
+    def idle(self) -> dict[int, float]:
+        """Return the seconds since each rank last showed any progress."""
+        return {number: rank.signs.idle_s for number, rank in self._ranks.items()}
+
+    def quiet(self) -> dict[int, float]:
+        """Return the seconds since each running rank last printed or used the CPU; empty unless the job sets ``silence_s``."""
+        living = {n: r for n, r in self._ranks.items() if r.report.ended_at is None}
+        return {n: r.signs.quiet_s for n, r in living.items()} if self._context.spec.timeouts.silence_s is not None else {}
+
+    def read_boards(self, only_urgent: bool = False) -> None:
+        """Update the reports from the status pages. Urgent changes wake the coordinator."""
+        read = WatchedRank.follow if only_urgent else WatchedRank.read_board
+        previous = [(urgent(r.report), r.verdict) for r in self._ranks.values()]
+        for number, rank in self._ranks.items():
+            if rank.report.ended_at is None:
+                read(rank)
+                if rank.report.pid is not None:
+                    rank.signs.sample(rank.report.pid, self._log_pump.progress(number), self._context.spec.timeouts.silence_s is not None)
+        if self._read_notes() or previous != [(urgent(r.report), r.verdict) for r in self._ranks.values()]:
+            self._context.notify_change()
+
+    def _read_notes(self) -> bool:
+        """Collect the notes of the ranks. Returns whether there are new ones."""
+        new_notes = notes(self._context.shm, self._reported_notes)
+        self._reported_notes |= new_notes.keys()
+        for number, reason, text in new_notes.values():
+            masked = self._context.mask.text(text)
+            self._context.notes.add(number, reason, cut_text(masked, NOTE_CHARACTERS))
+        for number, rank in self._ranks.items():
+            if rank.problem:
+                text = f"values of rank {number} were left out, because {rank.problem}. "
+                text += "Report steps and metrics only with `run.step`"
+                self._context.notes.add_once(number, EventReason.RECORD_INCOMPLETE, text)
+        return bool(new_notes)
+
+    @property
+    def printed_bytes(self) -> int:
+        """The output of all earlier generations."""
+        return self._log_pump.closed_bytes
+
+    def list_status_pages(self) -> list[Path]:
+        """Return the files of the running ranks' status pages."""
+        return [self._context.shm_files.status_page(number) for number in self.pids() if self._ranks[number].board]
+
+    def link_status_pages(self) -> None:
+        for number in self.pids():
+            self._ranks[number].link_status_page()
+
+    def training_board(self, number: int) -> StatusPage | None:
+        """Return the status page of a rank that is running and has reported a step."""
+        rank = self._ranks.get(number)
+        return rank.board if rank and rank.report.step and not rank.report.counted and rank.report.ended_at is None else None
+
+    # requests to running ranks
+
+    def request_checkpoint(self, step: int) -> None:
+        for rank in self._ranks.values():
+            if rank.board is not None:
+                rank.board.checkpoint_request = step
+
+    def separate_replicas(self) -> None:
+        with contextlib.suppress(FileExistsError):
+            self._context.shm_files.separate_replicas().touch(exist_ok=False)  # so that it follows no link
+        self.separates_replicas = True
+        self._context.notify_change()
+
+    def request_pause(self, step: int) -> None:
+        for rank in self._ranks.values():
+            if rank.board is not None:
+                rank.board.pause_request = min(step, self._context.spec.stop_at or step)
+
+    # shutdown
+
+    def close(self) -> None:
+        """Free what the ranks have used. Close the launcher first, which ends them."""
+        remove_cgroup(self._drill_cgroup)
+        self.master_port.free()
+        self.peer_ports.free()
+        self._launcher.stores.clear()
+        for number in self._ranks:
+            self._log_pump.close(number)
+
+    def settle(self) -> None:
+        """After ``close``, wait until storage has the last output, at most LOG_FLUSH_S seconds."""
+        self._log_pump.settle(LOG_FLUSH_S)

@@ -1,0 +1,114 @@
+"""Asks a rank for a trace and moves it to storage, so that training never waits for storage.
+
+``keepstep.rank.reporting.tracing`` is the other end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import shutil
+import zlib
+from collections.abc import Iterator
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from keepstep.protocol.node_files import read_rank_json
+from keepstep.protocol.status_page import StatusPage
+from keepstep.rank.reporting.tracing import RESULT
+from workers.agent.node_context import NodeContext
+from workers.agent.ranks.processes import RankProcesses
+from workers.contract.profiles import FOLDER, INTERRUPTED, SUFFIXES, Profile, ProfileState
+from workers.storage.folders import LocalFolder, open_folder
+from workers.system.background import in_thread
+
+_log = logging.getLogger(__name__)
+POLL_S = 0.1
+ACCEPT_S, UPLOAD_S = 8.0, 600.0  # for storage
+RETRY_S = 10.0
+PROBLEM_CHARACTERS = 1000
+
+
+class Profiling:
+    def __init__(self, context: NodeContext, ranks: RankProcesses) -> None:
+        self._context = context
+        self._ranks = ranks
+        self._busy: set[int] = set()
+
+    async def accept(self, profile: Profile) -> None:
+        """Record the request. ``take`` must follow. Raises ValueError if the rank cannot be profiled now."""
+        if self._board(profile) is None:
+            raise ValueError(f"rank {profile.rank} reports no steps at the moment. A profile needs a running script that calls run.step()")
+        if profile.rank in self._busy:
+            raise ValueError(f"rank {profile.rank} is already being profiled. Wait until that profile is ready")
+        self._busy.add(profile.rank)
+        try:
+            await in_thread(self._record, profile, limit_s=ACCEPT_S)
+        except Exception as error:  # storage libraries raise many types
+            self._busy.discard(profile.rank)
+            raise ValueError(self._context.mask.text(_not_stored(error))) from None
+
+    async def take(self, profile: Profile) -> None:
+        """Get the trace, store it, and remove it from this node."""
+        folder, link = self._context.tmp / f"trace-{profile.id}", self._context.shm_files.trace(profile.rank)
+        try:
+            folder.mkdir()
+            link.unlink(missing_ok=True)
+            link.symlink_to(folder)
+            traced = await self._traced(profile)
+            profile = await in_thread(self._store, profile, folder, limit_s=UPLOAD_S) if traced else self._failed(profile, INTERRUPTED)
+        except Exception as error:
+            profile = self._failed(profile, _not_stored(error))
+        finally:
+            self._busy.discard(profile.rank)
+            link.unlink(missing_ok=True)
+            await in_thread(lambda: shutil.rmtree(folder, ignore_errors=True))
+        while True:  # a user is waiting for the outcome
+            try:
+                return await in_thread(self._record, profile)
+            except Exception as error:
+                _log.warning("cannot record the outcome of profile %s; trying again: %s", profile.id, error)
+                await asyncio.sleep(RETRY_S)
+
+    def _board(self, profile: Profile) -> StatusPage | None:
+        return self._ranks.training_board(profile.rank) if self._ranks.generation == profile.generation else None
+
+    async def _traced(self, profile: Profile) -> bool:
+        """Ask the rank, and return whether it answered before it ended."""
+        if (board := self._board(profile)) is None:
+            return False
+        board.trace_request = True
+        while True:
+            await asyncio.sleep(POLL_S)
+            if not board.trace_request or self._board(profile) is None:
+                return not board.trace_request
+
+    def _store(self, profile: Profile, folder: Path) -> Profile:
+        steps, problem = read_rank_json(folder / RESULT, tuple[int | None, str | None])
+        found = [(path, suffix) for suffix in SUFFIXES for path in folder.rglob(f"*{suffix.removesuffix('.gz')}")]
+        if problem or not found:
+            return self._failed(profile, problem or "the profiler wrote no trace. Check the rank's log, and the disk space on its node")
+        path, suffix = found[0]
+        chunks = LocalFolder(path.parent).read(path.name)
+        size = self._write(profile.id + suffix, _gzipped(chunks) if suffix.endswith(".gz") else chunks)
+        return replace(profile, state=ProfileState.READY, steps=steps, file=profile.id + suffix, bytes=size)
+
+    def _failed(self, profile: Profile, problem: str) -> Profile:
+        return replace(profile, state=ProfileState.FAILED, problem=self._context.mask.text(problem)[:PROBLEM_CHARACTERS])
+
+    def _record(self, profile: Profile) -> None:
+        self._write(f"{profile.id}.json", iter([json.dumps(asdict(profile), ensure_ascii=False).encode(errors="replace")]))
+
+    def _write(self, name: str, chunks: Iterator[bytes]) -> int:
+        return open_folder(self._context.spec.storage_url).child(FOLDER).write(name, chunks)[0]
+
+
+def _not_stored(error: Exception) -> str:
+    return f"the profile cannot be stored: {str(error) or 'no answer in time'}. Check the job's storage, and the disk space on the node"
+
+
+def _gzipped(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    packer = zlib.compressobj(level=1, wbits=31)  # 31: with a gzip header
+    yield from map(packer.compress, chunks)
+    yield packer.flush()

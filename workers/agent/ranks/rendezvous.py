@@ -1,0 +1,60 @@
+"""The rendezvous stores in a node's launcher: one per generation whose rank 0 runs there."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable
+
+from keepstep.protocol.messages import OpenStore, Order
+from workers.network.tcp_ports import PortBlock
+
+OPEN_TIMEOUT_S = 10.0
+
+
+class RendezvousStores:
+    """``send`` sends an order to the launcher and raises ConnectionError if it is gone. ``secret`` signs what ranks write to a store."""
+
+    def __init__(self, send: Callable[[Order], None]) -> None:
+        self.secret = secrets.token_hex(16)
+        self._send = send
+        self._ports: dict[int, asyncio.Future[int]] = {}
+        self._blocks: dict[int, PortBlock] = {}
+
+    def __contains__(self, generation: int) -> bool:
+        return generation in self._ports
+
+    async def open(self, generation: int, host: str) -> int:
+        """Start the generation's store if necessary, and return its port once it listens. Raises ConnectionError, TimeoutError."""
+        if generation not in self._ports:
+            block = PortBlock(host)
+            try:
+                self._send(OpenStore(generation, host, block.port))
+            except ConnectionError:
+                block.free()
+                raise
+            self._blocks[generation] = block
+            self._ports[generation] = asyncio.get_running_loop().create_future()
+        return await asyncio.wait_for(asyncio.shield(self._ports[generation]), OPEN_TIMEOUT_S)
+
+    def listens(self, generation: int, port: int) -> None:
+        port_of = self._ports.get(generation)
+        if port_of is not None and not port_of.done():
+            port_of.set_result(port)
+
+    def ended(self, generation: int) -> None:
+        """Forget a store that has exited, so that the next ``open`` starts a new one."""
+        if generation in self._blocks:
+            self._blocks.pop(generation).free()
+        port = self._ports.pop(generation, None)
+        if port is not None and not port.done():
+            port.set_exception(ConnectionError("the rendezvous store exited before it was ready"))
+
+    def clear(self) -> None:
+        """Forget all stores, because the launcher has exited and they with it."""
+        for port in self._ports.values():
+            port.cancel()
+        self._ports.clear()
+        for block in self._blocks.values():
+            block.free()
+        self._blocks.clear()

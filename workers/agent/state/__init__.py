@@ -1,0 +1,1 @@
+"""An agent's work on training state: it protects, saves, fetches and inherits snapshots."""

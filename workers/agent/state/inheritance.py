@@ -1,0 +1,118 @@
+"""Takes over the snapshots that a lost attempt left on this node, and records which history the node's snapshots belong to.
+
+The agent does this as the job's Unix user. It trusts the files no more than those of its own ranks: they are verified when they are used.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_whole
+from keepstep.snapshot.formats.slots import discard_newer
+from workers.contract.agent_messages import Lineage
+from workers.contract.group_spec import GroupSpec
+from workers.replication.copies import drop_newer, keep_own
+from workers.replication.inbox import read_backups
+from workers.replication.parity_file import drop_parity
+from workers.system.private_files import is_own_folder, remove_own
+from workers.system.processes import CLUSTER_MARK, end_group
+
+
+@dataclass(frozen=True)
+class _Label:
+    node_name: str  # several nodes may share one machine
+    lineage: Lineage
+
+
+class Inheritance:
+    """``lineage``: of the snapshots in ``shm``; None if no rank has restored there."""
+
+    def __init__(self, shm: Path, node_name: str) -> None:
+        self._shm, self._node_name = shm, node_name
+        self.lineage = self._read_lineage(shm)
+
+    def take_over(self, spec: GroupSpec) -> Lineage | None:
+        """Rename the newest folder of a lost attempt to this agent's, which must be empty. Return its lineage, or None if there is none."""
+        if spec.inherits is None or not is_own_folder(self._shm.parent):
+            return None
+        owner = self._shm.name.partition("@")[2]
+        folders = filter(is_own_folder, self._shm.parent.glob(f"{spec.job_id}.*@{owner}"))
+        earlier = (folder for folder in folders if _is_before(folder, spec.attempt))
+        found = [(lineage, folder) for folder in earlier if (lineage := self._read_lineage(folder))]
+        # Another agent of this job may be on the same machine, so each takes the folder with its own ranks first.
+        ranks = spec.ranks_on(int(self._shm.name.partition("@")[0].rpartition(".")[2]))
+        found.sort(key=lambda pair: not _has_snapshots(pair[1], ranks))
+        for lineage, folder in sorted(found, key=lambda pair: pair[0].generation, reverse=True):
+            if end_group(folder.name):  # a process has survived SIGKILL
+                continue
+            with contextlib.suppress(OSError):
+                _reduce_to_state(folder, lineage)
+                folder.rename(self._shm)
+                self.lineage = lineage
+                return lineage
+        return None
+
+    def begin(self, attempt: int, generation: int, restored: int) -> None:
+        """Call it before the ranks restore, once all steps after ``restored`` are gone."""
+        self.record(Lineage((attempt, generation), self.lineage.generation if self.lineage else None, restored))
+
+    def drop(self, ranks: Sequence[int], successor: Lineage | None) -> None:
+        """Remove what is not part of the history of ``successor``. Call it after a survey, while no rank runs."""
+        step, files = successor.restored if successor else 0, NodeFiles(self._shm)
+        discard_newer(self._shm, ranks, step)
+        drop_newer(self._shm, step)
+        drop_parity(self._shm, lambda head: head.step <= step)
+        state = (files.snapshot("*", "*"), files.sketch("*", "*"), files.finished_stage("*"), files.replica_digests("*"))
+        for pattern in () if step else state:
+            for path in self._shm.glob(pattern.name):
+                remove_own(path)
+
+    def record(self, lineage: Lineage | None) -> None:
+        self.lineage, file = lineage, NodeFiles(self._shm).lineage()
+        if lineage is not None:
+            with contextlib.suppress(OSError):
+                write_whole(file, json.dumps(asdict(_Label(self._node_name, lineage))).encode())
+                return
+        remove_own(file)  # no attempt inherits a folder without it
+
+    def _read_lineage(self, folder: Path) -> Lineage | None:
+        try:
+            label: _Label = read_rank_json(NodeFiles(folder).lineage(), _Label)
+        except (OSError, ValueError):
+            return None
+        return label.lineage if _identify(label.node_name) == _identify(self._node_name) else None
+
+
+def _identify(node_name: str) -> str:
+    """The built-in cluster has its own shared memory, and its node local-1 takes the machine's name while others can join."""
+    return "local-1" if CLUSTER_MARK in os.environ and not re.fullmatch(r"local-\d+", node_name) else node_name
+
+
+def _has_snapshots(folder: Path, ranks: Sequence[int]) -> bool:
+    return any(any(folder.glob(NodeFiles(folder).snapshot(rank, "*").name)) for rank in ranks)
+
+
+def _is_before(folder: Path, attempt: int) -> bool:
+    """A late call can create an agent of an attempt that has ended. It must not touch a later one."""
+    number = folder.name.split(".")[1]
+    return number.isdecimal() and int(number) < attempt
+
+
+def _reduce_to_state(folder: Path, lineage: Lineage) -> None:
+    """Remove all that concerns only the old processes, and all links and pipes. Raises OSError."""
+    files, received = NodeFiles(folder), read_backups(folder, lineage.generation[1])
+    state = (files.snapshot("*", "*"), files.parity("*", "*"), files.sketch("*", "*"), files.finished_stage("*"))
+    patterns = [path.name for path in (*state, files.metrics("*"), files.replica_digests("*"), files.lineage())]
+    copies = set(filter(is_own_folder, folder.glob(files.copies("*").name)))
+    for path in {path for parent in (folder, *copies) for path in parent.iterdir()} - copies:
+        if path.is_symlink() or not path.is_file() or not any(map(path.match, patterns)):
+            remove_own(path)
+    with contextlib.suppress(OSError):  # shared memory is full
+        for header, data in received:
+            keep_own(folder, header, data)

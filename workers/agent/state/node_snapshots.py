@@ -1,0 +1,118 @@
+"""The training state in a node's memory, from the stop of one generation to the next restore."""
+
+from __future__ import annotations
+
+from keepstep.protocol.report import Source
+from keepstep.snapshot.formats.slots import discard_newer, pin
+from workers.agent.node_context import NodeContext
+from workers.agent.state.inheritance import Inheritance
+from workers.agent.state.redundancy import Redundancy
+from workers.agent.state.share_writer import ShareWriter
+from workers.agent.state.snapshot_survey import SnapshotSurvey
+from workers.agent.state.staging import Staging
+from workers.agent.state.state_fetch import StateFetch
+from workers.contract.agent_messages import LaunchOrder
+from workers.replication.copies import drop_other_lineups, keep_for
+from workers.replication.inbox import Inbox
+from workers.replication.parity import Parity
+from workers.replication.parity_rebuild import serve_parity
+from workers.replication.peer_server import Port
+from workers.replication.resize_shares import Relay, serve_pieces
+from workers.replication.rounds import serve_rounds
+from workers.replication.sketches import serve_sketches
+from workers.replication.sources import MemorySource, serve
+from workers.replication.stripes import serve_stripes
+
+
+class NodeSnapshots:
+    """Lists a node's snapshots, serves them to other nodes, and gets them ready for a restore."""
+
+    def __init__(self, context: NodeContext, inheritance: Inheritance, inbox: Inbox, redundancy: Redundancy) -> None:
+        self._context = context
+        self._inbox = inbox
+        self._parity = Parity(context.shm)  # each launch makes a new one
+        self._relay: Relay | None = None  # of a generation that resizes
+        self.inheritance = inheritance
+        self.redundancy = redundancy
+        self.reset_for_lineup()
+
+    def reset_for_lineup(self) -> None:
+        """Replace all that depends on the lineup. The node needs a survey to count as stopped."""
+        context = self._context
+        spec = context.spec
+        ranks = context.training_ranks
+        self.survey = SnapshotSurvey(context.shm, ranks, spec.world_size, spec.first_generation - 2)
+        self.staging = Staging(context.shm, ranks, spec.world_size, spec.timeouts.start_s, context.storage.reading)
+        self.shares = ShareWriter(spec, context.index, context.shm, context.storage.require_mounted)
+        self.fetch = StateFetch(context.shm, context.index, spec, context.notify_change)
+
+    def serve_peers(self, port: Port) -> None:
+        """Answer the job's other nodes. A job on one node needs this too, when it moves."""
+        shm = self._context.shm
+        serve(port, MemorySource(shm))
+        serve_pieces(port, shm)
+        serve_stripes(port, MemorySource(shm))
+        serve_sketches(port, shm)
+        serve_parity(port, shm)
+        serve_rounds(port, lambda: self.redundancy.rounds)
+
+    def stop_transfers(self) -> None:
+        self.redundancy.end()
+        self.fetch.cancel()
+
+    async def take_survey(self, generation: int) -> None:
+        """List the snapshots that ``generation`` has left, and report the damaged ones."""
+        saving = self.shares.progress
+        saving_step = saving.step if saving else None
+        await self.survey.take(generation, saving_step, self._inbox.take(generation))
+        notes = self._context.notes
+        unreported = [note for note in self.survey.damaged() if note not in notes]
+        for note in unreported:
+            notes.add(*note)
+
+    def prepare_launch(self, order: LaunchOrder) -> None:
+        """Get ready for new ranks. If their state is pending, they wait for ``allow_restore``."""
+        if order.restore.pending:
+            self.fetch.hold_ranks()
+        else:
+            self.allow_restore(order)
+        self._close_relay()
+        if order.holders and order.restore.world_size:
+            self._relay = Relay(self._context.shm, order.holders, order.restore.world_size)
+
+    def allow_restore(self, order: LaunchOrder) -> None:
+        """Let the ranks restore. Every node has the state by now, so we remove the fallbacks."""
+        spec = self._context.spec
+        shm = self._context.shm
+        ranks = self._context.training_ranks
+        restore = order.restore
+        restored = restore.reached_step if restore.source in (Source.MEMORY, Source.PEER) else 0
+
+        discard_newer(shm, ranks, restored)
+        if restore.held_step is not None:
+            pin(shm, ranks, restore.held_step)
+        keep_for(shm, ranks, spec.world_size, restored or restore.step)
+
+        parity = Parity(shm, order.parity_group, spec.world_size, order.generation, restored)
+        parity.take_over(self._parity, restored)
+        self._parity = parity
+        self.inheritance.begin(spec.attempt, order.generation, restored)
+        self.redundancy.begin(order, restored, parity)
+
+        self.survey.clear()
+        self.fetch.release_ranks()
+
+    def drop_other_lineups(self) -> None:
+        """Free the copies and the parity of earlier lineups. It blocks, so call it in a thread."""
+        context = self._context
+        drop_other_lineups(context.shm, context.training_ranks, context.spec.world_size)
+        self._parity.drop_other_sizes()
+
+    def close(self) -> None:
+        self.stop_transfers()
+        self._close_relay()
+
+    def _close_relay(self) -> None:
+        if self._relay is not None:
+            self._relay.close()
+        self._relay = None

@@ -1,0 +1,155 @@
+"""Carries unsaved snapshots through a reboot, if no group is left that could write them to storage.
+
+A node that stops copies them from shared memory to its cache, and its next start puts them back. The job's next attempt then inherits and
+verifies them as usual. If the job no longer needs them, the search for orphans removes them.
+In shared memory, we act with the rights of the job's user, and follow no link.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import stat
+from collections import Counter
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO
+
+from keepstep.protocol.node_files import NodeFiles
+from workers.agent.state.inheritance import Inheritance
+from workers.contract.names import JOB
+from workers.preparation.cache import FREE_SHARE
+from workers.system.file_rights import FileUser, file_rights_of
+from workers.system.private_files import claim_folder, is_own_folder, make_private
+from workers.system.unix_users import of_other_users, of_user
+
+CHUNK_BYTES = 64 << 20
+MAX_HOLE_BYTES = 4 << 30  # in all files of a user; the metrics of a rank have 8 MiB
+INCOMPLETE = "incomplete"  # the name of a folder while it is copied
+_MARK = re.compile(rf"({JOB}\.\d+)\.\d+@.+")
+
+
+@dataclass(frozen=True)
+class KeptFolder:
+    """One node's folder of the group ``key``, and the user to whom it belongs."""
+
+    path: Path
+    key: str
+    uid: int
+
+
+class SnapshotParking:
+    """``shm``, ``cache``: the roots of this process's user."""
+
+    def __init__(self, node_name: str, shm: Path, cache: Path) -> None:
+        self._node_name, self._shm, self._cache = node_name, shm, cache
+        self._parked = cache / f"snapshots-{node_name}"
+        self._hole_bytes: Counter[int] = Counter()  # by user
+        self._written_bytes = 0
+
+    def list_in_memory(self) -> list[KeptFolder]:
+        """Return the folders of all nodes that use this shared memory."""
+        roots = of_other_users(self._shm) | ({self._shm: os.geteuid()} if is_own_folder(self._shm) else {})
+        found = []
+        for root, uid in roots.items():
+            with suppress(OSError), _rights_of(uid):
+                found += [folder for folder in _list_folders(root, uid) if os.path.lexists(NodeFiles(folder.path).lineage())]
+        return found
+
+    def find_unsaved(self, saved: Collection[str]) -> list[KeptFolder]:
+        """Return this node's folders with snapshots, except those of the groups that have ``saved`` their state."""
+        return [folder for folder in self.list_in_memory() if folder.key not in saved and self._is_of_this_node(folder)]
+
+    def _is_of_this_node(self, folder: KeptFolder) -> bool:
+        with _rights_of(folder.uid):
+            return Inheritance(folder.path, self._node_name).lineage is not None
+
+    def park(self, folder: KeptFolder, check_time: Callable[[], None]) -> None:
+        """Copy a folder to disk. ``check_time`` is called often, and may raise to give up. Raises OSError."""
+        make_private(self._cache)
+        fresh = self._parked / str(folder.uid) / INCOMPLETE
+        shutil.rmtree(fresh, ignore_errors=True)
+        try:
+            with _rights_of(folder.uid):
+                names = _list_files(folder.path)
+            for name in names:
+                check_time()
+                with _rights_of(folder.uid):
+                    descriptor = os.open(folder.path / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+                with open(descriptor, "rb") as source:
+                    self._count_holes(os.fstat(descriptor), folder.uid)
+                    self._write_to_disk(source, fresh / name, check_time)
+            shutil.rmtree(fresh.with_name(folder.path.name), ignore_errors=True)
+            fresh.rename(fresh.with_name(folder.path.name))
+        finally:
+            shutil.rmtree(fresh, ignore_errors=True)
+
+    def _count_holes(self, info: os.stat_result, uid: int) -> None:
+        """Holes cost a job nothing, but their copy takes disk, memory and the time of other jobs."""
+        self._hole_bytes[uid] += max(0, info.st_size - info.st_blocks * 512)
+        if self._hole_bytes[uid] > MAX_HOLE_BYTES:
+            raise OSError("its user keeps large sparse files beside them")
+
+    def _write_to_disk(self, source: BinaryIO, path: Path, check_time: Callable[[], None]) -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("wb") as target:
+            while chunk := source.read(CHUNK_BYTES):
+                check_time()
+                disk = shutil.disk_usage(path.parent)
+                if self._written_bytes + len(chunk) >= CHUNK_BYTES and disk.free < FREE_SHARE * disk.total:
+                    raise OSError(f"the disk of {self._cache} is nearly full")
+                self._written_bytes += target.write(chunk)
+            target.flush()
+            os.fsync(target.fileno())
+
+    def list_parked(self) -> list[KeptFolder]:
+        users = self._parked.glob("[0-9]*") if is_own_folder(self._cache) else ()
+        return [folder for user in users for folder in _list_folders(user, int(user.name))]
+
+    def put_back(self, folder: KeptFolder) -> None:
+        """Copy a parked folder to shared memory, unless it is still there. Raises OSError."""
+        make_private(self._shm)
+        root = self._shm
+        if folder.uid != os.geteuid():
+            root = of_user(self._shm, folder.uid)
+            claim_folder(root, folder.uid, FileUser.from_uid(folder.uid).gid)
+            (self._shm / folder.path.name).mkdir(exist_ok=True)  # as ``record_group`` does, for the search for orphans
+        else:
+            with suppress(OSError):  # an empty one is such a record, for another user who has chosen this name
+                (root / folder.path.name).rmdir()
+        if not os.path.lexists(root / folder.path.name):
+            _copy_to_memory(folder, root / f"{INCOMPLETE}-{self._node_name}")
+
+
+def _rights_of(uid: int) -> AbstractContextManager[None]:
+    return file_rights_of(None if uid == os.geteuid() else FileUser.from_uid(uid))
+
+
+def _list_folders(root: Path, uid: int) -> list[KeptFolder]:
+    return [KeptFolder(path, mark[1], uid) for path in root.iterdir() if (mark := _MARK.fullmatch(path.name)) and not path.is_symlink()]
+
+
+def _list_files(folder: Path) -> list[Path]:
+    """Return the plain files of a node's folder and of its copies, relative to it."""
+    copies = (path for path in folder.glob(NodeFiles(folder).copies("*").name) if stat.S_ISDIR(path.lstat().st_mode))
+    return [path.relative_to(folder) for parent in (folder, *copies) for path in parent.iterdir() if stat.S_ISREG(path.lstat().st_mode)]
+
+
+def _copy_to_memory(folder: KeptFolder, fresh: Path) -> None:
+    try:
+        with _rights_of(folder.uid):
+            shutil.rmtree(fresh, ignore_errors=True)
+            fresh.mkdir(mode=0o700)
+        for name in _list_files(folder.path):
+            with (folder.path / name).open("rb") as source, _rights_of(folder.uid):
+                (fresh / name).parent.mkdir(exist_ok=True)
+                with (fresh / name).open("xb") as target:
+                    shutil.copyfileobj(source, target)
+        with _rights_of(folder.uid):
+            fresh.rename(fresh.with_name(folder.path.name))
+    finally:
+        with _rights_of(folder.uid):
+            shutil.rmtree(fresh, ignore_errors=True)

@@ -1,0 +1,47 @@
+"""Runs the restore test on this node's share of a checkpoint. A test gives way to a restart at once."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from workers.checkpoint.catalog import problem_of
+from workers.checkpoint.restore_check import try_share
+from workers.contract.agent_messages import RestoreTestResult, Unfit
+from workers.system.background import in_thread
+
+TIMEOUT_S = 300
+
+
+class RestoreTester:
+    def __init__(self, shm: Path) -> None:
+        self._shm = shm
+        self._over: asyncio.Future[None] | None = None  # of the running test
+
+    async def run(self, url: str, step: int, ranks: Sequence[int], world_size: int) -> RestoreTestResult | None:
+        """Test a checkpoint for this node's ``ranks``. Returns None if another test is running, or if this one was ended or timed out."""
+        if self._over is not None:
+            return None
+        begun, abandoned = time.monotonic(), threading.Event()
+        over = self._over = asyncio.get_running_loop().create_future()
+        reading = asyncio.create_task(in_thread(try_share, url, self._shm, step, ranks, world_size, abandoned))
+        try:
+            await asyncio.wait((reading, over), timeout=TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
+            if over.done() or not reading.done():
+                return None
+            return RestoreTestResult(time.monotonic() - begun, compared=reading.result())
+        except Exception as error:  # storage libraries raise many types
+            problem = problem_of(error)
+            return RestoreTestResult(time.monotonic() - begun, problem.text, damaged=problem.why is Unfit.DAMAGED)
+        finally:
+            self._over = None
+            abandoned.set()
+            reading.cancel()
+
+    def end(self) -> None:
+        """End the running test, because the ranks are stopping."""
+        if self._over is not None and not self._over.done():
+            self._over.set_result(None)

@@ -1,0 +1,167 @@
+"""Write this node's share of a checkpoint from pinned snapshots, in a thread, while training continues. Read it back.
+
+For a final checkpoint, the node may first fetch snapshots: its own, or those of an absent node, whose share it then writes too.
+
+Only one write at a time has a caller that waits for it. An abandoned write stops at its next piece. If storage hangs, it cannot stop, so we
+allow at most MAX_HANGING of those.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from keepstep.snapshot.formats.checkpoint_format import FOLDER, FileEntry, NodeShare, folder_name
+from keepstep.snapshot.formats.slots import headers
+from keepstep.state.tree import StateError
+from workers.agent.state.state_fetch import wanted_by
+from workers.checkpoint.catalog import verify
+from workers.checkpoint.sketches import store_sketches
+from workers.checkpoint.writer import write_share
+from workers.contract.agent_messages import CheckpointProblem, Fetch
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import SaveProgress
+from workers.contract.orders import WriteShare
+from workers.replication.fetcher import Fetcher
+from workers.system.background import Calls, in_thread, start_thread
+
+MAX_HANGING = 2  # abandoned writes that still wait for storage
+MAX_READING = 4  # read-backs at a time, those that hang included
+SKETCH_POLL_S = 0.5
+SKETCH_WRITE_S = 10.0
+
+
+class ShareWrite:
+    """A write in progress. ``abandoned`` releases its caller at once and ends the write at its next piece."""
+
+    def __init__(self, order: WriteShare) -> None:
+        self.order = order
+        self.progress = SaveProgress(order.step, 0, 0)
+        self.abandoned = asyncio.Event()
+        self.done = False
+        self.work: asyncio.Task[list[NodeShare]] | None = None
+
+    def report_progress(self, count: int, total: int) -> None:
+        """Called by the writing thread. Raises StateError to stop an abandoned write."""
+        if self.abandoned.is_set():
+            raise StateError("the coordinator abandoned the write")
+        self.progress = SaveProgress(self.progress.step, count, total)
+
+
+class ShareWriter:
+    """Writes the shares of one node."""
+
+    def __init__(self, spec: GroupSpec, index: int, shm: Path, require_mounted: Callable[[], None] = lambda: None) -> None:
+        self._require_mounted = require_mounted
+        self._spec, self._index, self._shm = spec, index, shm
+        self._writing: ShareWrite | None = None
+        self._late_sketches: asyncio.Task[None] | None = None
+        self._reads = Calls(MAX_READING)
+        self.stuck: list[ShareWrite] = []  # abandoned, but still waiting for storage
+
+    @property
+    def progress(self) -> SaveProgress | None:
+        """Return the progress of the current write; None if there is none."""
+        return self._writing.progress if self._writing else None
+
+    async def write(self, order: WriteShare) -> list[NodeShare]:
+        """Write the shares, or join the same write if an earlier coordinator started it. Raises StateError, OSError."""
+        current = self._writing
+        if current is not None and replace(current.order, repairs=order.repairs) == order and not current.abandoned.is_set():
+            shares = await self._wait_for(current)
+            if current.order == order:  # otherwise a node was lost meanwhile
+                return shares
+        self.stuck = [w for w in self.stuck if not w.done]
+        if len(self.stuck) >= MAX_HANGING:
+            url = self._spec.storage_url
+            raise TimeoutError(f"{len(self.stuck)} earlier writes still wait for {url}; KeepStep retries when it responds")
+        writing = self._writing = ShareWrite(order)
+        writing.work = asyncio.create_task(in_thread(self._write, writing))
+        return await self._wait_for(writing)
+
+    async def _wait_for(self, writing: ShareWrite) -> list[NodeShare]:
+        work = writing.work
+        assert work is not None
+        abandoned = asyncio.create_task(writing.abandoned.wait())
+        try:
+            await asyncio.wait({work, abandoned}, return_when=asyncio.FIRST_COMPLETED)
+            if not work.done():
+                if writing not in self.stuck:
+                    self.stuck.append(writing)
+                work.add_done_callback(lambda task: task.cancelled() or task.exception())  # mark its exception as retrieved
+                raise StateError("the write was abandoned")
+            return work.result()
+        finally:
+            abandoned.cancel()
+            if self._writing is writing:
+                self._writing = None
+
+    async def add_sketches(self, order: WriteShare, is_training: Callable[[], bool]) -> None:
+        """Add the ranks' sketches to a written share. Those of a step that has not finished yet follow in the background."""
+        spec = self._spec
+        ranks = spec.ranks_on(self._index)
+        url = f"{spec.storage_url}/{FOLDER}/{folder_name(order.step, spec.attempt, order.generation, order.is_base)}"
+
+        async def store(stored: int) -> int:
+            return await in_thread(store_sketches, self._shm, url, order.step, ranks, stored, limit_s=SKETCH_WRITE_S)
+
+        async def store_late(stored: int) -> None:
+            with contextlib.suppress(Exception):
+                while stored < len(ranks) and is_training():
+                    await asyncio.sleep(SKETCH_POLL_S)
+                    stored = await store(stored)
+
+        if self._late_sketches is not None:
+            self._late_sketches.cancel()
+        with contextlib.suppress(Exception):  # the checkpoint is valid without them
+            self._late_sketches = asyncio.create_task(store_late(await store(0)))
+
+    async def verify(self, url: str, files: Sequence[FileEntry]) -> CheckpointProblem | None:
+        """Read files of a checkpoint back. Raises TimeoutError if too many earlier reads still wait for storage."""
+        return await asyncio.wrap_future(self._reads.begin(self._verify, url, files))
+
+    def _verify(self, url: str, files: Sequence[FileEntry]) -> CheckpointProblem | None:
+        problem = verify(url, files)
+        if problem is not None:
+            self._require_mounted()  # or missing files would count as damage
+        return problem
+
+    def abandon(self, step: int) -> None:
+        if self._writing is not None and self._writing.progress.step == step:
+            self._writing.abandoned.set()
+
+    def _write(self, writing: ShareWrite) -> list[NodeShare]:
+        spec, order = self._spec, writing.order
+        repairs = [repair for repair in order.repairs if repair.writer == self._index]
+        nodes = [node for node in dict.fromkeys((self._index, *(repair.node for repair in repairs))) if spec.ranks_on(node)]
+        checkpoint = (self._shm, spec.storage_url, order.step, spec.attempt, order.generation)
+        try:
+            self._require_mounted()
+            if any(repair.node != self._index for repair in repairs):
+                self._make_room(order.step)
+            self._fetch(writing, [fetch for repair in repairs for fetch in repair.fetches])
+            places = ((spec.positions[node], spec.training_nodes, spec.ranks_on(node)) for node in nodes)
+            shares = [write_share(*checkpoint, *place, writing.report_progress, order.is_base) for place in places]
+            self._require_mounted()  # it may have gone meanwhile
+            return shares
+        finally:
+            writing.done = True
+
+    def _make_room(self, step: int) -> None:
+        """Free this node's other steps, so that an absent node's snapshots fit. No rank will use them again."""
+        for *_, path, header in headers(self._shm, self._spec.ranks_on(self._index)):
+            if header.step != step:
+                path.unlink(missing_ok=True)
+
+    def _fetch(self, writing: ShareWrite, fetches: Sequence[Fetch]) -> None:
+        """Complete the snapshots in slots, all at once. It counts as progress, or a large rebuild would look like storage that hangs."""
+        fetcher = Fetcher(self._shm, lambda count: writing.report_progress(0, writing.progress.total_bytes + count))
+        wanted = (wanted_by(self._shm, self._index, writing.order.step, self._spec.world_size, fetch) for fetch in fetches)
+        try:
+            for call in [start_thread(fetcher.slot, each) for each in wanted]:
+                call.result()
+        finally:
+            fetcher.cancel()

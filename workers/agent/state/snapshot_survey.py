@@ -1,0 +1,89 @@
+"""The snapshots in a node's memory. We read their pins while ranks train, and list them once the ranks have stopped.
+
+Only small ones are verified then. A large one is verified if it is chosen, while the ranks start.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from keepstep.protocol.replicas import RankDigests, group_ranks, read_digests
+from keepstep.protocol.verification import SketchHeader
+from keepstep.reasons import EventReason
+from keepstep.snapshot.formats.slots import Header, StoredSnapshot, holdings, pinned_steps, unpin
+from workers.contract.agent_messages import Copy, HeldParity
+from workers.replication.copies import copies, keep_own, set_aside
+from workers.replication.parity_file import held_parity
+from workers.replication.replica_samples import ReplicaSamples
+from workers.replication.sketches import list_sketches
+from workers.system.private_files import is_own_folder
+
+SMALL = 16 << 20  # bytes of a snapshot that takes no longer to verify than an order takes to arrive
+
+
+@dataclass
+class SnapshotSurvey:
+    """``generation``: the newest one that has certainly ended, and whose snapshots were listed."""
+
+    shm: Path
+    ranks: Sequence[int]  # of this node
+    world_size: int
+    generation: int
+    held: tuple[StoredSnapshot, ...] = ()
+    copies: tuple[Copy, ...] = ()
+    parity: tuple[HeldParity, ...] = ()
+    sketches: tuple[SketchHeader, ...] = ()
+    pinned: dict[int, int] = field(default_factory=dict)  # rank -> step
+
+    def __post_init__(self) -> None:
+        self.samples = ReplicaSamples(self.shm, ())  # they outlast ``clear``, because a difference may be named later
+
+    def _list_ranks(self) -> list[int]:
+        """Return the node's ranks, and those that it may have had in another lineup."""
+        return sorted({*self.ranks, *(copy.rank for copy in self.copies if copy.whole)})
+
+    def read_replicas(self) -> RankDigests:
+        return group_ranks((digest, rank) for rank in self._list_ranks() for digest in read_digests(self.shm, rank))
+
+    def read_pins(self) -> bool:
+        """Read which snapshots are pinned. Returns whether that has changed."""
+        pins = pinned_steps(self.shm, self.ranks) if is_own_folder(self.shm.parent) else {}
+        before, self.pinned = self.pinned, {rank: step for rank, step in pins.items() if step is not None}
+        return self.pinned != before
+
+    async def take(self, generation: int, saving: int | None, received: Sequence[tuple[Header, bytes]]) -> None:
+        """List the snapshots that ``generation`` left. Removes pins, except those of the step that is being saved.
+
+        ``received``: the content of the inbox, which becomes copies."""
+        if not is_own_folder(self.shm.parent):  # after a cleaning, another user may have planted snapshots
+            self.clear()
+            self.pinned, self.generation = {}, generation
+            return
+        found = await asyncio.to_thread(self._sort, received)
+        for holding in found:
+            if holding.pinned and holding.step != saving:
+                unpin(self.shm, self.ranks, holding.step)
+        self.pinned, self.held, self.copies, self.parity = {}, tuple(found), copies(self.shm), held_parity(self.shm)
+        self.sketches = list_sketches(self.shm, self._list_ranks())
+        self.samples = ReplicaSamples(self.shm, self._list_ranks())
+        self.generation = generation
+
+    def _sort(self, received: Sequence[tuple[Header, bytes]]) -> list[StoredSnapshot]:
+        set_aside(self.shm, self.ranks, self.world_size)
+        with contextlib.suppress(OSError):  # shared memory is full or was removed
+            for header, data in received:
+                keep_own(self.shm, header, data)
+        return holdings(self.shm, self.ranks, lambda header: header.end <= SMALL)
+
+    def damaged(self) -> list[tuple[int, EventReason, str]]:
+        """Return (rank, reason, sentence) for each damaged snapshot."""
+        bad = (held for held in self.held if held.problem)
+        return [(held.rank, EventReason.STATE_UNUSABLE, f"the snapshot of step {held.step} is damaged: {held.problem}") for held in bad]
+
+    def clear(self) -> None:
+        """Forget everything, because ranks are about to overwrite it."""
+        self.held, self.copies, self.parity, self.sketches = (), (), (), ()

@@ -1,0 +1,100 @@
+"""Get the state of a generation ready while its ranks start: verify the chosen step, and fetch what is missing or damaged.
+
+Ranks wait for the file ``restore-pending`` to go before they read their state. It goes only when every node is done. Until then no rank
+takes a snapshot, so nothing that another node fetches is overwritten, and older steps remain in case this one fails.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from keepstep.protocol.node_files import NodeFiles
+from keepstep.state.tree import StateError
+from workers.contract.agent_messages import Fetch, FetchStatus, Holder, OwnSource, Rebuild, RestoreOrder
+from workers.contract.group_spec import GroupSpec
+from workers.replication.fetcher import Fetcher, Wanted
+from workers.replication.parity_rebuild import ParitySource
+from workers.replication.sketches import ReadSketch, fetch_sketch
+from workers.replication.sources import MemorySource, PeerSource, Replica, Source
+from workers.system.background import in_thread
+
+AT_ONCE = 16  # snapshots, each with a thread
+
+
+class StateFetch:
+    """``status``: None unless ranks wait. ``changed`` is called when a fetch has ended."""
+
+    def __init__(self, shm: Path, index: int, spec: GroupSpec, changed: Callable[[], None]) -> None:
+        self._shm, self._index, self._spec, self._changed = shm, index, spec, changed
+        self.status: FetchStatus | None = None
+        self._fetcher = Fetcher(shm)
+        self._task: asyncio.Task[None] | None = None
+        self._fetches: Sequence[Fetch] | None = None
+
+    def hold_ranks(self) -> None:
+        """Make the ranks that start next wait before they read their state."""
+        NodeFiles(self._shm).restore_pending().touch(0o600)
+        self.status = FetchStatus()
+
+    def release_ranks(self) -> None:
+        self.cancel()
+        NodeFiles(self._shm).restore_pending().unlink(missing_ok=True)
+        self.status = None
+
+    def start(self, restore: RestoreOrder, fetches: Sequence[Fetch]) -> None:
+        """Begin to fetch, unless that has ended or runs with the same sources."""
+        if self.status == FetchStatus() and fetches != self._fetches:
+            self.cancel()
+            self._fetcher, self._fetches = Fetcher(self._shm), fetches
+            self._task = asyncio.create_task(self._fetch(self._fetcher, restore, fetches))
+
+    def cancel(self) -> None:
+        """End the fetch. Nothing is written after this call."""
+        self._fetcher.cancel()
+        if self._task is not None:
+            self._task.cancel()
+        self._task = self._fetches = None
+
+    async def _fetch(self, fetcher: Fetcher, restore: RestoreOrder, fetches: Sequence[Fetch]) -> None:
+        places = asyncio.Semaphore(AT_ONCE)
+
+        async def do(work: Callable[[], bool]) -> bool:
+            async with places:
+                return await in_thread(work)
+
+        try:
+            from_peers = False
+            for is_newest in (True, False):  # memory may suffice only for one step
+                works = [partial(self._complete, fetcher, restore, fetch) for fetch in fetches if fetch.is_newest == is_newest]
+                from_peers |= any(await asyncio.gather(*map(do, works)))
+            self.status = FetchStatus(done=True, from_peers=from_peers)
+        except Exception as error:
+            fetcher.cancel()
+            self.status = FetchStatus(problem=str(error) if isinstance(error, StateError | OSError) else f"{type(error).__name__}: {error}")
+        self._changed()
+
+    def _complete(self, fetcher: Fetcher, restore: RestoreOrder, fetch: Fetch) -> bool:
+        """Complete a snapshot, and return whether that needed a source. After a resize, it is a copy of an old rank's."""
+        step = restore.reached_step if fetch.is_newest else restore.step
+        if restore.world_size is not None:
+            return fetcher.copy(wanted_by(self._shm, self._index, step, restore.world_size, fetch, whole=bool(fetch.shared)))
+        needed = fetcher.slot(wanted_by(self._shm, self._index, step, self._spec.world_size, fetch), is_older=step < restore.reached_step)
+        if needed and restore.held_step is not None and not fetch.is_newest:
+            fetch_sketch(self._shm, ReadSketch(fetch.rank, step), [source.port for source in fetch.own if isinstance(source, Holder)])
+        return needed
+
+
+def wanted_by(shm: Path, index: int, step: int, world_size: int, fetch: Fetch, whole: bool = True) -> Wanted:
+    """Return the snapshot of ``fetch`` with its sources, as the node ``index`` reaches them."""
+
+    def source(named: OwnSource) -> Source:
+        match named:
+            case Holder(node, rank, port):
+                return Replica(MemorySource(shm) if node == index else PeerSource(port), rank)
+            case Rebuild(holders, others):
+                return ParitySource(holders, dict(others))
+
+    return Wanted(step, world_size, fetch.rank, [*map(source, fetch.own)], [*map(source, fetch.shared)] if whole else None)

@@ -1,0 +1,238 @@
+"""PURE: the coordinator without Ray, tasks and clocks. It takes over, decides, says what to save and who gets an order, and reports.
+
+The state grows with the nodes, so only a few agents keep it. All others learn its stamp with each order that follows from it. So a
+successor notices if the keepers of the newest state are gone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from keepstep.protocol.report import Source
+from keepstep.reasons import EventReason, Reason
+from workers.contract.group_spec import GroupSpec, RestartPolicy
+from workers.contract.messages import STATE_LOST, TERM_NUMBERS, Grant, GroupPhase, GroupReport, Outcome, StaleServer
+from workers.policy.accounting import timesheet
+from workers.policy.checkpoints.schedule import save_progress
+from workers.policy.diagnosis.counted_steps import job_step, resumed_step
+from workers.policy.membership.active_nodes import node_report
+from workers.policy.model.actions import Action, AllowRestore, Launch, Regroup, RestartRank, StopRanks
+from workers.policy.model.group import Decision, Group, new_group
+from workers.policy.model.group_phase import describe_phase
+from workers.policy.model.group_state import EndRequest
+from workers.policy.model.observation import AgentSeen, Observation, ranks_of
+from workers.policy.model.saved_group import Found, SavedGroup
+from workers.policy.recovery.node_shutdowns import have_all_ranks_ended
+from workers.policy.restart import decide_group
+from workers.policy.snapshots.copy_holders import correct_safe_steps
+
+KEEPERS = 8
+RANKS_PER_SECOND = 256  # in reports to the server, on average
+BOOKS_S = 60.0  # between saves, if only steps and books change
+TAKE_OVER_S = 10.0  # to find all agents of a group that has run; without a coordinator, agents end themselves
+FIND_S = 60.0  # the same for a new group, or while an agent may know a newer state
+
+FollowsState = StopRanks | Launch | AllowRestore | Regroup | RestartRank  # the state is saved before these orders, or with them
+
+
+def _newest(found: Collection[Found], keepers: int) -> tuple[SavedGroup | None, bool]:
+    """Return the newest state, and whether an order may have followed from a newer one."""
+    kept = max((one.state for one in found if one.state is not None), key=lambda state: state.stamp, default=None)
+    if kept and len(kept.group.members) > keepers:  # a spare gets no stamps, so it cannot tell whether it is still a keeper
+        witnesses = {one.status.index for one in found if one.stamp > (0, 0)}
+        if witnesses.isdisjoint(kept.group.spec.lineup):
+            return kept, True
+    return kept, any(one.stamp > (kept.stamp if kept else (0, 0)) for one in found)
+
+
+def patience(found: Collection[Found], missing: Collection[int], ending: bool, keepers: int = KEEPERS) -> float:
+    """Return how many seconds a takeover waits for the ``missing`` agents."""
+    kept, outdated = _newest(found, keepers)
+    # A silent node that is not in the saved lineup may have replaced one, and know a newer state.
+    complete = kept is not None and not outdated and set(missing) <= set(kept.group.spec.lineup)
+    return TAKE_OVER_S if complete or ending else FIND_S
+
+
+def _with_progress_of(saved: Group, group: Group) -> Group:
+    """Return the group with the saved values of what changes too often to save each change."""
+    later, saved_later = group.protection.later_stage, saved.protection.later_stage
+    if later and saved_later:
+        group = group.with_protection(later_stage=replace(later, step=saved_later.step))
+    progress = replace(saved.progress, reports_steps=group.progress.reports_steps)
+    return replace(group, books=saved.books, progress=progress)
+
+
+def _to_keep(group: Group) -> Group:
+    """Return the group without what a successor can ask the agents for."""
+    return replace(group, ranks=(), serving=(), books=replace(group.books, times={}))
+
+
+class Shell:
+    """``term``: 0 until it has taken over. ``sequence`` counts the states to save, ``version`` all changes."""
+
+    def __init__(self, spec: GroupSpec, fence: int, now: float, keepers: int = KEEPERS) -> None:
+        self.group = replace(new_group(spec, now), fence=fence)
+        self.term, self.sequence, self.version = 0, 0, 1
+        self.end_request: EndRequest | None = None
+        self.grant: Grant | None = None
+        self.revision = spec.revision  # not saved, so that the server sends the secrets to each successor
+        self.keepers: dict[int, str | None] = {}  # index -> incarnation
+        self._fence, self._most_keepers = fence, keepers
+        self._saved: Group | None = None
+        self._takeover_generation: int | None = None
+        self._ranks_reported: tuple[tuple[GroupPhase, int] | None, float] = None, now
+
+    def take_over(self, found: Collection[Found], now: float) -> float:
+        """Continue from the newest state, with a higher term. Return the time to which the clock must advance: deadlines in that state
+        use the clock of the previous coordinator."""
+        kept, outdated = _newest(found, self._most_keepers)
+        self._takeover_generation = kept.group.generation.number if kept else None
+        known = max((term for one in found for term in (one.term, one.stamp[0])), default=0)
+        self.term = max(known + 1, int(now))  # the clock keeps terms growing even if no agent remembers them
+        group = kept.group if kept else self.group
+        group = group.with_log(next_seq=self.term * TERM_NUMBERS)
+        now = max(now, kept.at) if kept else now
+        if outdated and group.result.outcome is None:
+            newest = max(group.generation.number, *(one.status.generation for one in found))
+            group = group.with_generation(number=newest).with_result(is_outdated=True)
+            group = group.close(now, Outcome.LOST, Reason.NODE_LOST, STATE_LOST)
+        elif kept is not None:
+            group = group.say(now, EventReason.COMPONENT_RESTARTED, "a new coordinator took over")
+        self.group = group
+        return now
+
+    def decide(self, seen: Observation, now: float) -> tuple[Decision, bool]:
+        """Return the decision, and whether its state must be saved."""
+        before = self.group
+        decision = decide_group(before, replace(seen, end=self.end_request, grant=self.grant, fence=self._fence), now)
+        group = self.group = decision.group
+        self.version += group != before
+        keepers, saved = self._choose_keepers((*seen.agents, *seen.others)), self._saved
+        if (
+            saved is not None
+            and keepers == self.keepers
+            and group.books.until // BOOKS_S == saved.books.until // BOOKS_S
+            and _with_progress_of(saved, _to_keep(group)) == saved
+        ):
+            return decision, False
+        self._saved, self.keepers = _to_keep(group), keepers
+        self.sequence += 1
+        return decision, True
+
+    def _choose_keepers(self, seen: tuple[AgentSeen, ...]) -> dict[int, str | None]:
+        """Take one responding agent from each stretch of the members, so that the keepers rarely share a rack."""
+        responding = {a.index: a.status.incarnation for a in seen if a.status and a.missing_since is None and not a.node_lost}
+        members = [place.index for place in self.group.members]
+        count = min(self._most_keepers, len(members))
+        stretches = (members[n * len(members) // count : (n + 1) * len(members) // count] for n in range(count))
+        chosen = (next((index for index in stretch if index in responding), stretch[0]) for stretch in stretches)
+        return {index: responding.get(index) for index in chosen}
+
+    def saved(self, now: float) -> SavedGroup:
+        return SavedGroup(self.term, self.sequence, _to_keep(self.group), now)
+
+    def recipients(self, action: Action) -> tuple[int, ...]:
+        """Return the nodes whose agents carry out an action."""
+        spec = self.group.spec
+        if isinstance(action, RestartRank):
+            return (spec.lineup[action.rank // spec.resources.processes_per_node],)
+        if isinstance(action, Regroup):
+            return tuple(place.index for place in self.group.members if place not in self.group.roster.bystanders)
+        return spec.lineup
+
+    def all_keep(self, recipients: Collection[int]) -> bool:
+        """Return whether the state travels with an order. If not, a keeper must have it first, and the order carries only its stamp."""
+        return all(index in self.keepers for index in recipients)
+
+    # for the server
+
+    def follow_server(self, fence: int | None) -> bool:
+        """Return whether a new server leads. Raises StaleServer if its lease has expired. ``fence``: None for read access."""
+        newest = max(self._fence, self.group.fence)
+        if fence is None or fence == newest:
+            return False
+        if fence < newest:
+            raise StaleServer(f"the lease {fence} of this server has expired; the server with lease {newest} leads now")
+        self._fence = fence
+        return True
+
+    def revise(self, revision: int, restart: RestartPolicy, now: float) -> bool:
+        """Take changed budgets. Return False if they are outdated, or if the takeover would overwrite them."""
+        if not self.term or revision < self.group.spec.revision:
+            return False
+        if revision > self.group.spec.revision:
+            self.group = self.group.say(now, EventReason.SPEC_CHANGED, "the running attempt has received the change")
+            self.version += 1
+        self.revision = revision
+        self.group = replace(self.group, spec=replace(self.group.spec, restart=restart, revision=revision))
+        return True
+
+    def end(self, grace_s: float, save: bool, now: float, will_resume: bool = False) -> None:
+        known = self.end_request or self.group.end
+        self.end_request = known.asked_again(grace_s, save, will_resume) if known else EndRequest(now, grace_s, save, will_resume)
+
+    def _reports_ranks(self, phase: GroupPhase, now: float) -> bool:
+        """Return whether the server should get the ranks again. It gets those of a large job when the phase changes, and else seldom."""
+        interval_s = self.group.spec.processes / RANKS_PER_SECOND
+        if interval_s <= 1 or phase is GroupPhase.ENDED:
+            return True
+        last, at = self._ranks_reported
+        if (phase, self.group.generation.number) == last and now - at < interval_s:
+            return False
+        self._ranks_reported = (phase, self.group.generation.number), now
+        self.version += 1  # the server may have seen this version without ranks
+        return True
+
+    def report(self, seen: Observation, now: float, stored: bool = False) -> GroupReport:
+        """``stored``: the caller stores the report, and keeps the ranks that it has if there are none."""
+        group = self.group
+        phase, message = describe_phase(group)
+        ranks = ranks_of(group, seen)
+        steps = [job_step(r, group.protection.starts.counts_from_zero) for r in ranks]
+        restore = group.restore
+        is_restored = restore is not None and (group.progress.reports_steps or restore.source != Source.NONE)
+        listed = (*(ranks or group.ranks), *group.serving) if not stored or self._reports_ranks(phase, now) else ()
+        if group.spec.processes > RANKS_PER_SECOND:  # the server does not use these megabytes
+            listed = tuple(replace(r, tail="") if r.tail else r for r in listed)
+        statuses = [agent.status for agent in (*seen.agents[-1:], *seen.agents[:1]) if agent.status]
+        report = GroupReport(
+            job_id=group.spec.job_id,
+            attempt=group.spec.attempt,
+            version=self.term * TERM_NUMBERS + self.version,
+            generation=group.generation.number,
+            phase=phase,
+            reason=group.result.reason,
+            message=message if group.storage_wait else group.result.message or message,
+            waits_for_storage=group.storage_wait is not None,
+            ranks=correct_safe_steps(group, listed),
+            step=min((s for s in steps if s), default=None) if steps and all(steps) else None,
+            best_step=group.progress.best_step,
+            counted_step=group.progress.counted_step,
+            longest_pause=group.progress.longest_pause,
+            metrics={name: value for status in statuses for name, value in status.metrics.items()},
+            failures=group.history.failures,
+            incidents=group.history.incidents,
+            events=group.log.events,
+            checkpoints=group.stored.checkpoints,
+            pruned=group.stored.pruned,
+            checks=group.stored.checks,
+            saving=save_progress((*seen.agents, *seen.others)),
+            started_at=group.started_at,
+            resumed_step=restore.step if restore and is_restored else resumed_step(group, ranks),
+            restored_from=restore.source if restore else Source.NONE,
+            outcome=group.result.outcome if phase == GroupPhase.ENDED else None,
+            checkpoint_step=group.checkpoint_step,
+            unsaved=group.result.unsaved,
+            ended_at=group.result.ended_at,
+            nodes=node_report(group) if self.term else None,
+            timesheet=timesheet(group, now) if self.term else None,
+            run_ended=seen.run_ended,
+            first_restore=group.first_restore,
+            revision=self.revision,
+            takeover_generation=self._takeover_generation,
+            all_ranks_ended=have_all_ranks_ended(group, seen),
+            resumes=group.verification.resumes,
+            protection=group.protection if self.term else None,
+        )
+        return report.without_history() if group.result.is_outdated else report

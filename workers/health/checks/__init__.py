@@ -1,0 +1,1 @@
+"""Active checks give a node work with a known result. Start with ``suite``."""

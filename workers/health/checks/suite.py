@@ -1,0 +1,135 @@
+"""The active checks. Each runs in a child process, does work with a known result, and raises an error if the node gets it wrong."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import tempfile
+import time
+import uuid
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from keepstep.launcher.launcher import launcher_arguments
+from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Ready, decode, encode
+from workers.contract.health import CheckStatus
+from workers.health.checks.known_results import MB, CheckFailed, CheckOptions, Result, factor, hash_data, verify_product
+from workers.preparation.runtime import NODE_RUNTIME
+from workers.storage.folders import local_path, open_folder
+from workers.system.private_files import make_private
+from workers.system.processes import SHM, TMP
+
+
+def launch(options: CheckOptions) -> Result:
+    """Start a launcher as an agent does."""
+    for root in (SHM, TMP):
+        make_private(root)
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, theirs, tempfile.TemporaryFile(dir=SHM) as config, tempfile.TemporaryFile(dir=TMP) as log:
+        config.write(encode(LauncherConfig("plain", ["true"], str(TMP), str(SHM)))[options.corrupt :])
+        config.flush()
+        command = NODE_RUNTIME.command(*launcher_arguments(theirs.fileno(), Path(f"/proc/self/fd/{config.fileno()}")))
+        ours.shutdown(socket.SHUT_WR)  # no orders follow, so it exits when it is ready
+        passed = (theirs.fileno(), config.fileno())
+        code = subprocess.call(command, pass_fds=passed, cwd=TMP, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        theirs.close()
+        if not (ready := ours.recv(MESSAGE_BYTES)):
+            log.seek(0)
+            last_line = log.read().decode(errors="replace").strip().rpartition("\n")[2]
+            raise CheckFailed(f"the launcher exited with code {code}: {last_line or 'no output'}")
+    if problem := decode(ready, Ready).problem:
+        raise CheckFailed(problem)
+    return {"message": "a launcher starts"}
+
+
+def matrix(options: CheckOptions) -> Result:
+    def multiply(values: Any) -> None:
+        for _ in options.rounds():
+            verify_product(options, values @ values, "the CPU")
+
+    cores = len(os.sched_getaffinity(0)) if options.load_s else 1
+    with ThreadPoolExecutor(cores) as pool:
+        list(pool.map(multiply, [factor()] * cores))
+    return {"message": "the CPU multiplies correctly"}
+
+
+def memory(options: CheckOptions) -> Result:
+    size_mb = 256 if options.load_s else 16
+    source = np.random.default_rng().bit_generator.random_raw(size_mb * MB // 8)
+    expected, copy = hash_data(source), np.ones_like(source)  # ones: page faults must not count as copying
+    began = time.perf_counter()
+    np.copyto(copy, source)
+    seconds = time.perf_counter() - began
+    options.verify(copy, expected, "data changed while it was copied in memory")
+    return {"message": f"copied {size_mb} MB", "gb_per_s": size_mb * MB / seconds / 1e9}
+
+
+def _write_and_read(options: CheckOptions, folder: Path) -> Result:
+    size_mb = 32 if options.load_s else 1
+    data = os.urandom(size_mb * MB)
+    try:
+        make_private(folder)
+        with tempfile.TemporaryFile(dir=folder) as file:  # has no name, so a killed check leaves nothing behind
+            began = time.perf_counter()
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+            seconds = time.perf_counter() - began
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # read the disk, not the cache
+            file.seek(0)
+            options.verify(file.read(), hash_data(data), f"{folder.parent} returned other data than we wrote")
+    except OSError as error:
+        raise CheckFailed(f"cannot write {size_mb} MB to {folder}: {error.strerror or error}") from None
+    return {"message": f"wrote {size_mb} MB to {folder.parent}", "gb_per_s": len(data) / seconds / 1e9}
+
+
+def storage(options: CheckOptions) -> Result:
+    if not options.storage:
+        return {"status": CheckStatus.SKIPPED, "message": "there is no storage"}
+    path = local_path(options.storage)
+    if path is not None and not path.is_dir():  # writing would create it on the node's own disk
+        raise CheckFailed(f"{path} does not exist on this node; mount the storage there")
+    name, data = f"check-{uuid.uuid4().hex}", os.urandom(MB)
+    try:
+        folder = open_folder(options.storage)
+        folder.write(name, [data])
+        try:
+            back = b"".join(folder.read(name))
+        finally:
+            folder.remove(name)
+    except Exception as error:  # each kind of storage has its own errors
+        if path is not None:
+            raise CheckFailed(f"cannot use {options.storage}: {error}") from None
+        # Jobs may bring the credentials that the node lacks.
+        return {"status": CheckStatus.SKIPPED, "message": f"the node itself cannot use {options.storage}: {type(error).__name__}"}
+    options.verify(back, hash_data(data), f"{options.storage} returned other data than we wrote")
+    return {"message": f"wrote 1 MB to {options.storage} and read it back"}
+
+
+def gpu(options: CheckOptions) -> Result:
+    if not options.gpus or find_spec("torch") is None:
+        return {"status": CheckStatus.SKIPPED, "message": "PyTorch is not installed" if options.gpus else "there is no idle GPU"}
+    from workers.health.checks.torch_checks import check_gpus
+
+    return check_gpus(options)
+
+
+FUNCTIONS: dict[str, Callable[[CheckOptions], Result]] = {
+    "launch": launch,
+    "matrix": matrix,
+    "memory": memory,
+    "disk": lambda options: _write_and_read(options, TMP),
+    "shared_memory": lambda options: _write_and_read(options, SHM),
+    "storage": storage,
+    "gpu": gpu,
+}
+
+
+def run(name: str, *options: Any) -> Result:
+    return FUNCTIONS[name](CheckOptions(*options))

@@ -1,0 +1,68 @@
+"""Gets XIDs from NVML's events, which need no privilege. It has its own child process, so that a query that hangs loses no event."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from ctypes import c_void_p, cast
+from typing import Any
+
+import pynvml as nv
+
+from workers.health.probes.nvml import error_name, pci_address
+
+WAIT_MS = 10  # NVML queues events between polls; 0 may wait forever
+EVENTS_PER_POLL = 10_000
+
+
+class XidReader:
+    def __init__(self) -> None:
+        self._is_open = False
+        self._events: Any = None
+        self._watched: set[int] = set()
+        self._addresses: dict[int | None, str] = {}  # by handle; a lost GPU no longer answers with its address
+
+    def __call__(self) -> dict[str, Any]:
+        """Return the new XIDs as ``lines`` in the form of the kernel log, and the ``error`` for which some may go unseen."""
+        lines: list[str] = []
+        try:
+            error = self._register()
+            with suppress(nv.NVMLError_Timeout):
+                while self._watched and len(lines) < EVENTS_PER_POLL:
+                    lines.append(self._as_line(nv.nvmlEventSetWait_v2(self._events, WAIT_MS)))
+        except nv.NVMLError as failure:
+            error = error_name(failure)
+            self._close()
+        return {"events": {"": {"lines": list(dict.fromkeys(lines)), "error": error}}}
+
+    def _register(self) -> str:
+        """Watch each GPU that we don't watch yet. Return the first refusal, or nothing."""
+        if not self._is_open:
+            nv.nvmlInit()
+            self._is_open = True
+            self._events = nv.nvmlEventSetCreate()
+        refusal = ""
+        for index in sorted(set(range(nv.nvmlDeviceGetCount())) - self._watched):
+            try:
+                gpu = nv.nvmlDeviceGetHandleByIndex(index)
+                self._addresses[cast(gpu, c_void_p).value] = pci_address(gpu)
+                nv.nvmlDeviceRegisterEvents(gpu, nv.nvmlEventTypeXidCriticalError, self._events)
+                self._watched.add(index)
+            except nv.NVMLError as error:
+                refusal = refusal or f"{error_name(error)} for GPU {index}"
+        return refusal
+
+    def _as_line(self, event: Any) -> str:
+        address = self._addresses.get(cast(event.device, c_void_p).value) or pci_address(event.device)
+        return f"NVRM: Xid (PCI:{address}): {event.eventData}, from an NVML event"
+
+    def _close(self) -> None:
+        if self._events is not None:
+            with suppress(nv.NVMLError):
+                nv.nvmlEventSetFree(self._events)
+        if self._is_open:
+            with suppress(nv.NVMLError):
+                nv.nvmlShutdown()
+        self._is_open, self._events, self._watched, self._addresses = False, None, set(), {}
+
+
+read_xids = XidReader()

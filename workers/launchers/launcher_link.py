@@ -1,0 +1,171 @@
+"""The agent's side of a launcher: its process and the socket for orders and answers.
+
+We call ``on_exit`` once per start, when the launcher closes its socket. It does so at its death at the latest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import subprocess
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+
+from keepstep.launcher.launcher import launcher_arguments
+from keepstep.protocol import VERSION, VersionMismatch, mismatch_text
+from keepstep.protocol.messages import MESSAGE_BYTES, LauncherConfig, Order, Ready, Report, StartLauncher, decode_untrusted, encode
+from keepstep.protocol.node_files import NodeFiles
+from workers.launchers.warm_launchers import ForkedLauncher, NotWarm, WarmLauncher
+from workers.preparation.runtime import Runtime
+from workers.system.processes import AGENT_MARK
+
+
+def _start_cold(runtime: Runtime, link: socket.socket, request: StartLauncher) -> subprocess.Popen[bytes]:
+    with open(request.errors, "ab") as log:
+        return subprocess.Popen(
+            runtime.command(*launcher_arguments(link.fileno(), Path(request.config))),
+            pass_fds=[link.fileno()],
+            env=request.env,
+            cwd=request.cwd,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
+
+
+def read_report(data: bytes) -> Report:
+    """Decode a launcher's report. An invalid one, or one of another version, becomes the problem that prevents the start."""
+    try:
+        return decode_untrusted(data, Report)
+    except VersionMismatch as mismatch:
+        return Ready(mismatch_text(agent=VERSION, job=mismatch.theirs))
+    except ValueError as error:
+        return Ready(f"its launcher sent an invalid message: {error}", bad_command=True)
+
+
+class LauncherLink:
+    """``on_report`` gets each report, ``on_exit`` the launcher's exit code."""
+
+    def __init__(self, on_report: Callable[[Report], None], on_exit: Callable[[int], None]) -> None:
+        self._on_report, self._on_exit = on_report, on_exit
+        self._socket: socket.socket | None = None
+        self._unsent = deque[tuple[bytes, tuple[int, ...]]]()  # orders with their file descriptors
+        self._closed = asyncio.Event()
+        self.process: subprocess.Popen[bytes] | ForkedLauncher | None = None
+        self.not_warm: str | None = None  # why the warm launcher could not be used
+        self._starting: asyncio.Task[None] | None = None
+
+    @property
+    def is_open(self) -> bool:
+        return self._socket is not None
+
+    def start(self, runtime: Runtime, config: LauncherConfig, env: dict[str, str], warm: WarmLauncher | None, project: str) -> None:
+        """Start the launcher in ``config.cwd``, as a fork of ``warm`` if possible. Raises OSError."""
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        for end in (ours, theirs):
+            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
+        ours.setblocking(False)
+        files = NodeFiles(Path(config.shm))
+        files.launcher_config().touch(mode=0o600)
+        files.launcher_config().write_bytes(encode(config))
+        request = StartLauncher(
+            env | {AGENT_MARK: str(os.getpid())}, config.cwd, str(files.launcher_config()), str(files.launcher_output())
+        )
+        self.process = self.not_warm = None
+        if warm is None or warm.runtime != runtime:
+            with theirs:
+                self.process = _start_cold(runtime, theirs, request)
+        else:
+            self._starting = asyncio.create_task(self._start_warm(warm, theirs, request, project))
+            self._starting.add_done_callback(lambda _: theirs.close())
+        self._socket = ours
+        self._closed.clear()
+        asyncio.get_running_loop().add_reader(ours.fileno(), self._receive)
+
+    async def _start_warm(self, warm: WarmLauncher, theirs: socket.socket, request: StartLauncher, project: str) -> None:
+        try:
+            self.process = await warm.fork(theirs, request, project)
+            self.not_warm = self.process.not_warm
+        except NotWarm as reason:
+            self.not_warm = str(reason)
+            with contextlib.suppress(OSError):  # counts as an exit; the next start is cold and raises it
+                self.process = _start_cold(warm.runtime, theirs, request)
+
+    def send(self, order: Order, fds: tuple[int, ...] = ()) -> None:
+        """Send an order, or queue it until the launcher can take it. Raises ConnectionError if the launcher is gone."""
+        if self._socket is None:
+            raise ConnectionError("the launcher has exited")
+        message = encode(order)
+        if self._unsent or not self._send(message, fds):  # the socket is full: many large orders while it forks the first rank
+            if not self._unsent:
+                asyncio.get_running_loop().add_writer(self._socket.fileno(), self._send_more)
+            self._unsent.append((message, tuple(map(os.dup, fds))))
+
+    def _send(self, message: bytes, fds: tuple[int, ...]) -> bool:
+        assert self._socket is not None
+        try:
+            socket.send_fds(self._socket, [message], list(fds))
+        except BlockingIOError:
+            return False
+        except OSError:  # the launcher has exited; `_receive` handles that
+            return True
+        return True
+
+    def _send_more(self) -> None:
+        assert self._socket is not None
+        while self._unsent and self._send(*self._unsent[0]):
+            for fd in self._unsent.popleft()[1]:
+                os.close(fd)
+        if not self._unsent:
+            asyncio.get_running_loop().remove_writer(self._socket.fileno())
+
+    async def kill(self, wait_s: float) -> list[int]:
+        """Kill a launcher that does not respond, and its ranks with it. Returns its pid if it does not end."""
+        process = self.process
+        assert process is not None
+        process.kill()
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._closed.wait(), wait_s)
+        return [process.pid] if self.is_open and self.process is process else []
+
+    def close(self) -> None:
+        """Close the socket, which makes the launcher end itself and its children. Waits for that."""
+        if self._starting is not None:
+            self._starting.cancel()
+        self._close_socket()
+        if self.process is not None:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self.process.wait(5)
+            self.process.kill()
+            self.process.wait()
+
+    def _receive(self) -> None:
+        while self._socket is not None:
+            try:
+                data = self._socket.recv(MESSAGE_BYTES)
+            except BlockingIOError:
+                return
+            except OSError:
+                data = b""
+            if data:
+                self._on_report(read_report(data))
+                continue
+            self._close_socket()
+            if self.process is not None:
+                self.process.kill()
+            self._on_exit(1 if self.process is None else self.process.wait())
+
+    def _close_socket(self) -> None:
+        if self._socket is not None:
+            asyncio.get_running_loop().remove_reader(self._socket.fileno())
+            asyncio.get_running_loop().remove_writer(self._socket.fileno())
+            for fd in [fd for _, fds in self._unsent for fd in fds]:
+                os.close(fd)
+            self._unsent.clear()
+            self._socket.close()
+            self._socket = None
+            self._closed.set()

@@ -1,0 +1,186 @@
+"""The environment variables of launchers and ranks: torchrun's, the frameworks' and ours. PURE."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from keepstep.accelerators.confinement import assigned_gpus, confine_variables
+from keepstep.accelerators.vendors import NUMBERING
+from keepstep.common.validation.env_expansion import Expansion
+from keepstep.frameworks.gpu_presence import given_variable
+from keepstep.frameworks.registry import FRAMEWORKS, strategy_of
+from keepstep.protocol.protection import ProtectionLevel
+from keepstep.protocol.rank_config import TORCHRUN_VARIABLE, RankConfig, RankPosition, RestoreFrom
+from keepstep.protocol.report import Source
+from keepstep.protocol.roles import serves
+from workers.contract.agent_messages import LaunchOrder
+from workers.contract.group_spec import GroupSpec
+from workers.preparation.runtime import NODE_RUNTIME, Runtime
+from workers.preparation.working_dir import home_of, saved_folder
+from workers.storage.folders import local_path
+from workers.system.processes import CLUSTER_MARK, MARK
+from workers.system.unix_users import JOBS_HOME
+
+# With Ray's variables, a script's ray.init() would join our cluster. The others are Ray's defaults for workers, not the user's choice.
+_REMOVED_PREFIXES = ("RAY_", "PYTHONBREAKPOINT", "OMP_NUM_THREADS", "KEEPSTEP_")
+# With these, a process could write a rank's snapshots and status, or take its place in the group.
+_RANK_ONLY = frozenset({
+    "KEEPSTEP_SHM", "KEEPSTEP_RESTORE", "KEEPSTEP_STORE_SECRET", "KEEPSTEP_NEIGHBOR", "KEEPSTEP_TRIAL", "KEEPSTEP_ROLE", "MASTER_ADDR",
+    "MASTER_PORT", "TORCHELASTIC_USE_AGENT_STORE", TORCHRUN_VARIABLE, *(name for row in FRAMEWORKS.values() for name in row.reserved),
+})  # fmt: skip
+
+
+def node_environment(base: Mapping[str, str], runtime: Runtime = NODE_RUNTIME) -> dict[str, str]:
+    """Return the part of a launcher's environment that is the same for all jobs of a runtime. ``base``: that of a Ray worker."""
+    env = {k: v for k, v in base.items() if not k.startswith(_REMOVED_PREFIXES)}
+    if CLUSTER_MARK in base:
+        env[CLUSTER_MARK] = base[CLUSTER_MARK]
+    if JOBS_HOME in base:
+        env["HOME"] = base[JOBS_HOME]
+    env["PYTHONUNBUFFERED"] = "1"  # the log shows what a rank printed just before a crash
+    env["PYTHONFAULTHANDLER"] = "1"  # and the Python stack when a signal such as SIGSEGV ends it
+    env.setdefault("PYTHONHASHSEED", "0")  # so that a set of strings has the same order on every node and after every restart
+    env = NUMBERING | env
+    for row in FRAMEWORKS.values():
+        env.update(row.environment)
+    env.update(runtime.env)
+    env["PATH"] = _with_folder(env.get("PATH", os.defpath), os.path.dirname(runtime.python))
+    return env
+
+
+def launcher_environment(
+    base: Mapping[str, str],
+    spec: GroupSpec,
+    mark: str,
+    interface: str | None,
+    tmp: str,
+    runtime: Runtime = NODE_RUNTIME,
+    nccl_file: bool = False,
+) -> dict[str, str]:
+    """Return the environment of the launcher, which all processes of the node inherit. ``mark``: see ``processes.node_mark``.
+    ``interface``: the network interface with the node's address. ``nccl_file``: a configuration file names NCCL's interface."""
+    env = node_environment(base, runtime)
+    env["OMP_NUM_THREADS"] = str(max(1, int(spec.resources.cpus_per_node) // spec.resources.processes_per_node))
+    env["TMPDIR"] = tmp  # we remove what killed processes leave there
+    if interface is not None:  # by default, gloo uses the address of the host name, which other hosts may not reach
+        env.setdefault("GLOO_SOCKET_IFNAME", interface)
+    if interface is not None and not nccl_file:
+        env.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")  # "=": this interface only, not all with that prefix
+    env.update(assigned_gpus(spec.resources.gpus_per_node, base))
+    env.update(given_variable(spec.resources.gpus_per_node, env))
+    env.update(confine_variables(spec.env, spec.resources.gpus_per_node, base))
+    env[MARK] = mark
+    env["KEEPSTEP_JOB_ID"] = spec.job_id
+    env["KEEPSTEP_ATTEMPT"] = str(spec.attempt)
+    return env
+
+
+def _with_folder(path: str, folder: str) -> str:
+    """Add the interpreter's folder to PATH, as in an activated environment, so that ``torchrun`` and ``python`` match it."""
+    return path if folder in path.split(os.pathsep) else os.pathsep.join((folder, path))
+
+
+def rank_environment(
+    spec: GroupSpec, position: int, local_rank: int, order: LaunchOrder, shm: str, saved: str, staged: str | None
+) -> dict[str, str]:
+    """Return the variables that a rank gets in addition to the launcher's. ``position``: of its node in the lineup."""
+    rank = position * spec.resources.processes_per_node + local_rank
+    config = _rank_config(spec, rank, local_rank, order, shm, staged)
+    env = config.variables() | {"KEEPSTEP_NODE_RANK": str(position), "KEEPSTEP_CHECKPOINT_DIR": saved}
+    # GPUs tune their kernels together, and may deadlock if only some nodes find a function in the cache.
+    if local_path(spec.storage_url) or not spec.resources.gpus_per_node or spec.resources.nodes == 1:
+        env["KEEPSTEP_CACHE_DIR"] = os.path.join(os.path.dirname(saved), "cache")
+    torchrun = {name: env[f"KEEPSTEP_{name}"] for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK")}
+    torchrun |= _torchrun(spec, position, rank, order)
+    env[TORCHRUN_VARIABLE] = json.dumps(torchrun)
+    if strategy_of(spec.framework, spec.strategy).always_distributed or spec.world_size > 1 or spec.resources.nodes > len(spec.nodes):
+        env |= torchrun | _accelerate(spec)
+    if peer_variables := strategy_of(spec.framework, spec.strategy).peer_variables:
+        env |= peer_variables(order.peers, rank, spec.roles)
+    return env
+
+
+def expand_for_rank(of_job: Mapping[str, str], of_node: Mapping[str, str], of_rank: Mapping[str, str]) -> Expansion:
+    """Expand the job's ``env``. It cannot copy KeepStep's private variables, because ``exec`` would get the copies."""
+    public = {name: value for name, value in of_rank.items() if not (name in _RANK_ONLY and name.startswith("KEEPSTEP_"))}
+    return Expansion(of_job, {**of_node, **public})
+
+
+def exec_environment(of_rank: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of a rank that a command beside it gets."""
+    return {name: value for name, value in of_rank.items() if name not in _RANK_ONLY}
+
+
+def _rank_config(spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder, shm: str, staged: str | None) -> RankConfig:
+    per_node, role, restore = spec.resources.processes_per_node, spec.role_of(rank), order.restore
+    size = spec.processes if serves(role) else spec.world_size  # training ranks do not count the serving ones
+    every, snapshot_every = spec.checkpoint.every_steps, spec.checkpoint.snapshot_every_steps
+    folders = _source_folders(spec, restore.step)
+    restore_from = RestoreFrom(restore.step, str(restore.source), staged, restore.world_size, folders, restore.newest_step)
+    return RankConfig(
+        place=RankPosition(rank, size, local_rank, min(per_node, size), order.generation),
+        framework=spec.framework,
+        strategy=spec.strategy,
+        devices=spec.resources.devices_per_node,
+        shm=Path(shm),
+        every_steps=None if every == "auto" else every,
+        snapshot_every=None if snapshot_every == "auto" else snapshot_every,
+        restore=None if restore.source == Source.NONE else restore_from,
+        store_secret=order.store_secret,
+        trial=spec.trial,
+        stop_at=spec.stop_at,
+        neighbor=order.neighbors[0] if order.neighbors else None,
+        full_world_size=size if role else spec.resources.nodes * per_node,
+        role=role,
+        unprotected=every is None and spec.checkpoint.every_seconds is None,
+        min_protection=_demand_of_ranks(spec),
+        verifies=spec.restart.verification != "skip",
+    )
+
+
+def _demand_of_ranks(spec: GroupSpec) -> ProtectionLevel:
+    """Return the level that ranks must reach themselves. With ``restart.resume``, the job has its own checkpoints in any case."""
+    demanded = ProtectionLevel(spec.restart.min_protection)
+    return ProtectionLevel.NONE if spec.restart.resume and demanded is ProtectionLevel.OWN_CHECKPOINTS else demanded
+
+
+def _source_folders(spec: GroupSpec, step: int) -> list[str] | None:
+    """Return the folders whose files the state of ``step`` may name. None: any, because this job or the one that it retries wrote it."""
+    origin = spec.origin
+    if origin is None or step > origin.step:
+        return None
+    if not origin.job_id or origin.is_of_other_project:
+        return []
+    if os.path.basename(spec.parent_url or "") == origin.job_id:
+        return None
+    work = home_of(origin.url.rsplit("/", 2)[0], origin.job_id) / "work"
+    return [str(work), str(saved_folder(work))]
+
+
+def _torchrun(spec: GroupSpec, position: int, rank: int, order: LaunchOrder) -> dict[str, str]:
+    env = {
+        "GROUP_RANK": str(position),
+        "GROUP_WORLD_SIZE": str(len(spec.nodes)),
+        "ROLE_RANK": str(rank),
+        "ROLE_WORLD_SIZE": str(spec.world_size),
+        "ROLE_NAME": "default",
+        "MASTER_ADDR": order.master_address,
+        "MASTER_PORT": str(order.master_port),
+        "TORCHELASTIC_RESTART_COUNT": str(order.generation),
+        "TORCHELASTIC_MAX_RESTARTS": str(spec.restart.max_infrastructure),
+        "TORCHELASTIC_RUN_ID": spec.job_id,
+    }
+    if order.agent_store:  # without such a store, this variable makes ranks wait forever
+        env["TORCHELASTIC_USE_AGENT_STORE"] = "True"
+    return env
+
+
+def _accelerate(spec: GroupSpec) -> dict[str, str]:
+    """Without GPUs, accelerate and the Trainer need a variable, or else each rank trains alone."""
+    if spec.resources.gpus_per_node:
+        return {}
+    default = "false" if spec.env.get("DS_ACCELERATOR") == "cpu" else "true"  # "true" turns DeepSpeed off
+    return {"ACCELERATE_USE_CPU": spec.env.get("ACCELERATE_USE_CPU", default)}

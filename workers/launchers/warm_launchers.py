@@ -1,0 +1,345 @@
+"""Find, start and use the warm launchers of a node. Agents and the node's monitor do this, and neither owns them.
+
+Each has a private folder. The process that holds the lock there is the warm launcher, and it is ready once its socket exists.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import os
+import signal
+import socket
+import subprocess
+import time
+from dataclasses import replace
+from hashlib import blake2b
+from pathlib import Path
+
+import psutil
+
+from keepstep.accelerators.vendors import NO_GPUS
+from keepstep.frameworks.registry import base_of
+from keepstep.launcher.container import KEEP_WHILE
+from keepstep.launcher.launcher import START_SCRIPT
+from keepstep.launcher.warm.imports import MARK_ROOM, MARK_ROOM_BYTES
+from keepstep.launcher.warm.rules import STUCK_S, THREADS, import_environment, refusal
+from keepstep.launcher.warm.warm_launcher import (
+    CAREFUL,
+    LOCK,
+    LOG,
+    OUTDATED,
+    RAYLETS,
+    SOCKET,
+    UNUSABLE,
+    is_same_user,
+    make_home,
+    socket_path,
+)
+from keepstep.protocol import VersionMismatch
+from keepstep.protocol.messages import (
+    MESSAGE_BYTES,
+    LauncherExited,
+    LauncherForked,
+    LauncherImporting,
+    LauncherRefused,
+    Message,
+    StartLauncher,
+    decode_untrusted,
+    encode,
+)
+from keepstep.system.process_tree import not_adopting
+from workers.contract.group_spec import GroupSpec
+from workers.launchers.rank_environment import node_environment
+from workers.launchers.warm_inventory import find_process, last_use, trim_launchers
+from workers.preparation.runtime import NODE_RUNTIME, Runtime
+from workers.system.background import in_thread
+from workers.system.memory_limits import LauncherCgroups
+from workers.system.private_files import make_private
+from workers.system.processes import CLUSTER_MARK, SEPARATE_MARK, TMP, container_folder
+from workers.system.ray_settings import copy_parent_settings, find_raylet
+from workers.system.unix_users import own
+
+IMPORT_S = 60.0  # no job waits for a base launcher that has imported for longer
+IMPORT_POLL_S = 0.02
+FORK_S = 30.0  # it first checks thousands of files, which is slow on network storage but never slower than importing them
+REAP_S = 5.0
+MOST_ALIKE = 8  # warm launchers of one project, runtime and set of GPUs; a new job may have to ask each
+FAILURES = (OSError, psutil.Error, subprocess.SubprocessError)
+
+
+class NotWarm(Exception):
+    """The job's launcher has to start cold. The message says why."""
+
+
+class Mismatch(NotWarm):
+    """The warm launcher works, but its imports do not fit the job."""
+
+
+class _Importing(NotWarm):
+    """See LauncherImporting."""
+
+
+def node_folder() -> Path:
+    """In a Ray worker, return the folder of its node's warm launchers. The nodes of an embedded cluster share theirs.
+
+    The Unix user of a project has its own, which no other project can enter."""
+    import ray
+    from ray._private.worker import _global_node
+
+    is_shared = CLUSTER_MARK in os.environ and SEPARATE_MARK not in os.environ
+    name = "warm" if is_shared else f"warm-{ray.get_runtime_context().get_node_id()[:12]}"
+    if own(TMP) != TMP:
+        return own(TMP) / name
+    return Path(_global_node.get_session_dir_path()).resolve() / name
+
+
+class ForkedLauncher:
+    """A job's launcher that is not our child. It has the methods of ``subprocess.Popen`` that an agent needs."""
+
+    def __init__(self, process: psutil.Process, reaper: socket.socket) -> None:
+        self.pid, self._process, self._reaper = process.pid, process, reaper
+        self.not_warm: str | None = None  # why the framework had to be imported for this job
+        self._code: int | None = None
+
+    def kill(self) -> None:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            self._process.kill()
+
+    def wait(self, timeout: float = REAP_S) -> int:
+        """Return the exit code once all its processes have ended. Without an answer from the reaper, assume SIGKILL."""
+        if self._code is None:
+            self._code = -signal.SIGKILL
+            with self._reaper, contextlib.suppress(OSError, ValueError):
+                self._reaper.settimeout(timeout)
+                self._code = decode_untrusted(self._reaper.recv(MESSAGE_BYTES), LauncherExited).code
+        return self._code
+
+
+def register_node(folder: Path) -> None:
+    """Let the warm launchers in ``folder`` live as long as our raylet. Raises OSError."""
+    make_private(folder)
+    make_private(folder / RAYLETS)
+    (folder / RAYLETS / str(find_raylet())).touch()
+
+
+def _digest(*values: str | None) -> str:
+    return blake2b(repr(values).encode(), digest_size=8).hexdigest()
+
+
+class WarmLauncher:
+    """A warm launcher, running or not. ``folder``: see ``node_folder``. Methods raise FAILURES.
+
+    It is the base launcher of a framework and runtime, unless it is a ``_sibling`` that imports for a job."""
+
+    def __init__(self, folder: Path, framework: str, runtime: Runtime = NODE_RUNTIME, cgroups: LauncherCgroups | None = None) -> None:
+        self._cgroups, self._framework = cgroups, framework
+        self.runtime, self._folder = runtime, folder
+        self.home = folder / (framework if runtime == NODE_RUNTIME else f"{framework}-{runtime.key}")
+
+    def process(self) -> psutil.Process | None:
+        return find_process(self.home, os.geteuid())
+
+    @property
+    def is_ready(self) -> bool:
+        return (self.home / SOCKET).exists()
+
+    @property
+    def unusable(self) -> str | None:
+        """Why no job can use it, as its last start found out."""
+        with contextlib.suppress(FileNotFoundError):
+            return f"{(self.home / UNUSABLE).read_text()}; after you fix that, delete {self.home / UNUSABLE} on the node"
+        return None
+
+    def start(self, job: StartLauncher | None = None) -> None:
+        """Start it in a new interpreter, to import for ``job`` or as a base launcher. Does not wait for its imports."""
+        register_node(self.home.parent)
+        make_home(self.home)
+        env = import_environment(job.env if job else self._environment(), str(self.home / "tmp"))
+        if self.runtime.container is not None:
+            env[KEEP_WHILE] = str(self.home / LOCK)
+        with open(self.home / LOG, "wb") as log, not_adopting():
+            subprocess.run(
+                self.runtime.command(START_SCRIPT, "warm", str(self.home)),
+                env=env | {MARK_ROOM: " " * MARK_ROOM_BYTES},
+                cwd=job.cwd if job else self.home / "work",
+                input=Path(job.config).read_bytes() if job else b"",
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                timeout=IMPORT_S,
+                check=True,
+            )
+        if self._cgroups is not None and (process := self.process()) is not None:
+            try:
+                self._cgroups.warm.add(process.pid)
+            except OSError:
+                process.kill()  # or it would use the job's memory
+                raise
+
+    def _environment(self) -> dict[str, str]:
+        node = {name: value for name, value in node_environment(os.environ, self.runtime).items() if name not in NO_GPUS}
+        return node | {THREADS: "1"}
+
+    async def fork(self, link: socket.socket, request: StartLauncher, project: str) -> ForkedLauncher:
+        """Return a launcher that serves ``link``, as a fork of this base launcher or of one with the job's libraries.
+
+        Raises NotWarm, and then ``link`` is unused."""
+        family = f"{self._framework}-{_digest(project, self.runtime.key, *map(request.env.get, NO_GPUS))}-"
+        own = self._sibling(family + _digest(request.env.get("KEEPSTEP_JOB_ID")))
+        try:
+            register_node(self.home.parent)
+            homes = sorted(self.home.parent.glob(f"{family}*"), key=last_use, reverse=True)
+            ready = [other for home in homes if (other := self._sibling(home.name)).is_ready]
+            for place, other in enumerate(ready, 1):
+                with contextlib.suppress(NotWarm, *FAILURES):
+                    return await other._fork_when_ready(link, request)
+                if other.home == own.home or place >= MOST_ALIKE:
+                    await other._end()
+            return await self._import_and_fork(own, link, request)
+        except FAILURES as error:
+            raise NotWarm(f"the warm launcher cannot be used: {error}") from error
+
+    def _sibling(self, name: str) -> WarmLauncher:
+        sibling = copy.copy(self)
+        sibling.home = self.home.with_name(name)
+        return sibling
+
+    async def _import_and_fork(self, own: WarmLauncher, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
+        """Let ``own`` import what this one lacks. To wait for that takes hardly longer than our own import, and the next job profits."""
+        if (mismatch := refusal(request.env, self._environment())) is None:
+            await self._ensure_started()
+            try:
+                return await self._fork_when_ready(link, replace(request, home="" if own.unusable else str(own.home)), IMPORT_S)
+            except _Importing:
+                pass
+            except Mismatch as reason:
+                mismatch = str(reason)
+        try:
+            if mismatch is not None:
+                await own._ensure_started(request)
+            launcher = await own._fork_first(link, request)
+        except (NotWarm, *FAILURES):
+            if mismatch is not None:
+                raise NotWarm(mismatch) from None
+            return await self._fork_when_ready(link, request, IMPORT_S)  # it imports the libraries itself, and reports their problems
+        launcher.not_warm = mismatch
+        return launcher
+
+    async def _fork_first(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
+        """Fork for the job for which it is importing."""
+        await in_thread(trim_launchers, self._folder)
+        try:
+            await self._until_ready(STUCK_S)
+        except NotWarm:
+            if not (self.home / CAREFUL).exists():
+                raise
+            await self._ensure_started(request)
+        return await self._fork_when_ready(link, request)
+
+    async def _ensure_started(self, job: StartLauncher | None = None) -> None:
+        if self.process() is None and self.unusable is None:
+            await in_thread(self.start, job)
+            await in_thread(trim_launchers, self._folder)
+
+    async def _end(self) -> None:
+        with contextlib.suppress(*FAILURES):
+            if (process := self.process()) is not None:
+                process.kill()
+                for _ in range(int(REAP_S / IMPORT_POLL_S)):
+                    if self.process() != process:
+                        break
+                    await asyncio.sleep(IMPORT_POLL_S)
+
+    async def _fork_when_ready(self, link: socket.socket, request: StartLauncher, import_s: float = STUCK_S) -> ForkedLauncher:
+        await self._until_ready(import_s)
+        try:
+            async with asyncio.timeout(FORK_S):
+                return await self._ask(link, request)
+        except TimeoutError:
+            await self._end()  # or every later job would wait too
+            raise NotWarm(f"the warm launcher did not answer within {FORK_S:g} s, so KeepStep ended it") from None
+
+    async def _until_ready(self, import_s: float) -> None:
+        while (process := self.process()) is not None:
+            if process.status() == psutil.STATUS_STOPPED:
+                process.kill()
+                raise NotWarm("the warm launcher was frozen, so KeepStep ended it")
+            if self.is_ready:
+                return
+            if time.time() - process.create_time() > import_s:
+                raise NotWarm(f"the warm launcher has been importing for more than {import_s:g} s")
+            await asyncio.sleep(IMPORT_POLL_S)
+        raise NotWarm(self.unusable or f"the warm launcher exited; see {self.home / LOG} on the node")
+
+    async def _ask(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
+            connection.setblocking(False)
+            with socket_path(self.home) as path:
+                connection.connect(path)
+            if not is_same_user(connection):
+                raise NotWarm(f"another user listens in {self.home}")
+            connection.send(encode(request))
+            answer = await _forked(connection)
+            launcher = psutil.Process(answer.pid)
+            os.utime(self.home)
+            for pid in (answer.pid, answer.reaper):
+                copy_parent_settings(pid, with_limits=self.runtime.container is None)  # the engine's options may set others
+                if self._cgroups is not None:
+                    self._cgroups.job.add(pid)
+            socket.send_fds(connection, [b"."], [link.fileno()])
+            return ForkedLauncher(launcher, socket.socket(fileno=os.dup(connection.fileno())))
+
+
+class ContainerLauncher(WarmLauncher):
+    """The warm launchers of a job with an image. Each needs a container with that job's mounts, so none is a base launcher."""
+
+    def __init__(self, folder: Path, framework: str, runtime: Runtime, job_id: str) -> None:
+        super().__init__(folder, framework, runtime)
+        self.home = container_folder(job_id) / folder.name / framework
+
+    async def fork(self, link: socket.socket, request: StartLauncher, project: str) -> ForkedLauncher:
+        container = self.runtime.container
+        assert container is not None
+        try:
+            mounted = await in_thread(_identify_files, container.mounts)  # an older container still sees what has been replaced
+        except OSError as error:
+            raise NotWarm(f"a folder of its container cannot be used: {error}") from error
+        return await super().fork(link, replace(request, env=container.drop_hidden(request.env)), _digest(project, *mounted))
+
+    async def _import_and_fork(self, own: WarmLauncher, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
+        await own._ensure_started(request)
+        return await own._fork_first(link, request)
+
+
+def _identify_files(paths: list[str]) -> list[str]:
+    return [f"{info.st_dev}:{info.st_ino}" for info in map(os.stat, paths)]
+
+
+def warm_launcher_for(spec: GroupSpec, runtime: Runtime, cgroups: LauncherCgroups | None) -> WarmLauncher | None:
+    """In a Ray worker, return the warm launcher that a job's launchers start from; None if they start cold."""
+    if not spec.warm:
+        return None
+    if runtime.container is None:
+        return WarmLauncher(node_folder(), base_of(spec.framework), runtime, cgroups)
+    if str(container_folder(spec.job_id)) not in runtime.container.mounts:  # in a warm-up, or with a Unix user
+        return None
+    return ContainerLauncher(node_folder(), base_of(spec.framework), runtime, spec.job_id)
+
+
+async def _forked(connection: socket.socket) -> LauncherForked:
+    """Wait for a warm launcher's answer. Raises NotWarm."""
+    data = await asyncio.get_running_loop().sock_recv(connection, MESSAGE_BYTES)
+    try:
+        answer = decode_untrusted(data, Message) if data else None
+    except VersionMismatch:
+        raise NotWarm("the warm launcher runs another version of KeepStep") from None
+    match answer:
+        case LauncherForked():
+            return answer
+        case LauncherRefused(reason):
+            raise NotWarm(reason) if reason == OUTDATED else Mismatch(reason)
+        case LauncherImporting():
+            raise _Importing
+    raise NotWarm("the fork of the warm launcher exited")

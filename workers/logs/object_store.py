@@ -1,0 +1,94 @@
+"""Logs in an object store, which cannot append: a log is a row of small parts, and we rewrite the newest one as it grows.
+
+- Readers expect that older parts have higher numbers. So the numbers count down, and no part is ever renamed.
+- Output waits in memory, not on the node's disk. If storage accepts none, we skip output and mark the gap.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from workers.logs.parts import PART_BYTES, gap_mark
+from workers.logs.timestamps import RECORD, SUFFIX
+from workers.storage.folders import open_folder
+
+SMALL_PART_BYTES = 512 << 10  # a part with its times ends after the write that reaches this size
+FIRST = 999_999
+KEPT_PARTS = 2 * PART_BYTES // SMALL_PART_BYTES  # as much as on a disk
+WAITING_PARTS = 64
+DROPPED = b"[keepstep: older output was dropped here]\n"
+
+
+@dataclass
+class _Part:
+    number: int
+    data: bytearray = field(default_factory=bytearray)
+    times: bytearray = field(default_factory=bytearray)
+    stored: int = -1  # bytes of ``data``
+
+
+class RemoteParts:
+    """The log at ``name`` in a job's folder. ``write`` and ``close`` work like those of LogParts, but only ``upload`` touches storage."""
+
+    def __init__(self, storage_url: str, name: Path) -> None:
+        self._url, self._name = storage_url, name
+        self._lock = threading.Lock()
+        self._parts = [_Part(FIRST)]
+        self._skipped = 0
+
+    def write(self, data: bytes, skipped: int, at: int) -> None:
+        with self._lock:
+            self._skipped += skipped
+            part = self._parts[-1]
+            if len(part.data) + len(part.times) >= SMALL_PART_BYTES:
+                if data and (len(self._parts) >= WAITING_PARTS or part.number == 1):
+                    self._skipped += len(data)
+                    return
+                if data:
+                    self._parts.append(part := _Part(part.number - 1))
+            if data := (gap_mark(self._skipped) if self._skipped else b"") + data:
+                part.times += RECORD.pack(len(part.data), len(data), at)
+                part.data += data
+            self._skipped = 0
+
+    def close(self) -> None:
+        """Do nothing: a serving rank that restarts continues its log."""
+
+    def upload(self, tick: Callable[[], None]) -> None:
+        """Store what is new. Raises the errors of storage."""
+        for part in list(self._parts):
+            with self._lock:
+                if part.stored == len(part.data):
+                    continue
+                data, times = bytes(part.data), bytes(part.times)
+            folder, name = open_folder(self._url).child(str(self._name.parent)), self._name.name
+            folder.write(f"{name}.{part.number}{SUFFIX}", [times])  # first, so a reader that sees the bytes also finds their time
+            folder.write(f"{name}.{part.number}", [data])
+            if part.stored < 0 and (old := part.number + KEPT_PARTS) <= FIRST:
+                folder.remove(f"{name}.{old}{SUFFIX}")
+                folder.write(f"{name}.{old}", [DROPPED]) if old == FIRST else folder.remove(f"{name}.{old}")
+            part.stored = len(data)
+            tick()
+        with self._lock:
+            self._parts[:-1] = [part for part in self._parts[:-1] if part.stored < len(part.data)]
+
+
+class RemoteLogs:
+    """All logs of one agent. ``home``: the folder at which their paths start."""
+
+    def __init__(self, storage_url: str, home: Path) -> None:
+        self._url, self._home = storage_url, home
+        self._logs: dict[Path, RemoteParts] = {}
+        self._uploading = threading.Lock()  # an older upload must not overtake a newer one
+
+    def parts(self, path: Path) -> RemoteParts:
+        return self._logs.setdefault(path, RemoteParts(self._url, path.relative_to(self._home)))
+
+    def upload(self, tick: Callable[[], None]) -> None:
+        """Store what is new. Raises the errors of storage."""
+        with self._uploading:
+            for log in list(self._logs.values()):
+                log.upload(tick)

@@ -1,0 +1,87 @@
+"""Decides whether a loss that had fallen calmly now stays far above where it began. PURE.
+
+A restarted schedule or a loss near zero may rise a hundredfold, but not above its start. The losses of GANs and RL are not calm.
+After you change a limit, run the exhaustive test in ``test_rises.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from workers.contract.agent_messages import LossRise
+from workers.metrics.loss_jumps import STAGE, Values, in_stage, is_loss
+from workers.metrics.series import EMPTY, MEAN, STEP, Series
+
+BLOCK, LASTING = 25, 3  # values in a level, which is their median; high levels in a row
+ABOVE_START, ABOVE_LOWEST, NEAR_ZERO = 2.0, 5.0, 0.01  # a high level exceeds both factors, and the last number
+FALLEN = 0.95  # the lowest level as a share of the start
+WOBBLE, CALM_SHARE = 0.25, 0.9  # a calm level exceeds the lowest before it by this share of the start at most; so many must be calm
+FIRST_VALUES, RECENT_VALUES, MAX_LOSSES = 8 * BLOCK, 80 * BLOCK, 16  # that we remember
+
+
+class RiseWatch:
+    """Follows the losses of one rank in ``generation``, within their newest stage."""
+
+    def __init__(self, generation: int) -> None:
+        self._generation, self._stage, self._step = generation, 1.0, 0.0
+        self._losses: dict[str, Series] = {}
+
+    def add(self, metrics: Mapping[str, Series]) -> LossRise | None:
+        """Take the values of new steps, and ignore the others. Return a rise that they have proved."""
+        known_step = self._step
+        self._step = max([known_step, *(series[-1, STEP] for series in metrics.values() if len(series))])
+        if len(stages := metrics.get(STAGE, EMPTY)) and stages[-1, MEAN] != self._stage:
+            self._stage, self._losses = stages[-1, MEAN], {}
+        for name in filter(is_loss, metrics):
+            if name in self._losses or len(self._losses) < MAX_LOSSES:
+                unseen = metrics[name][metrics[name][:, STEP].searchsorted(known_step) :]  # each flush repeats its whole segment
+                new = in_stage({**metrics, name: unseen}, name, self._stage)
+                new = new[(new[:, STEP] > known_step) & np.isfinite(new[:, MEAN])]
+                self._losses[name] = np.concatenate([_shorten(self._losses.get(name, EMPTY)), new])
+        return next(filter(None, (self._find_rise(name, known_step) for name in self._losses)), None)
+
+    def _find_rise(self, name: str, known_step: float) -> LossRise | None:
+        series = self._losses[name]
+        if len(series) < (LASTING + 3) * BLOCK:
+            return None
+        levels, start = _find_levels(series), _find_start(series)
+        is_high = levels > np.maximum(ABOVE_LOWEST * np.minimum.accumulate(levels), max(ABOVE_START * start, NEAR_ZERO))
+        for first in np.flatnonzero(is_high[1:] & ~is_high[:-1]) + 1:
+            end, lowest = first + LASTING, levels[:first].min()
+            if first < 3 or is_high[first:end].sum() < LASTING or series[end * BLOCK - 1, STEP] <= known_step:
+                continue
+            before = series[(first - 1) * BLOCK, STEP]
+            if lowest < FALLEN * start and all(_is_calm(each[each[:, STEP] < before]) for each in self._losses.values()):
+                good_step, bad_step = _find_good_step(series, levels[:first], lowest + WOBBLE * start), int(series[end * BLOCK - 1, STEP])
+                return LossRise(self._generation, name, good_step, bad_step, float(lowest), float(levels[first:end].max()))
+        return None
+
+
+def _shorten(series: Series) -> Series:
+    surplus = max(0, len(series) - FIRST_VALUES - RECENT_VALUES) // BLOCK * BLOCK
+    return np.delete(series, slice(FIRST_VALUES, FIRST_VALUES + surplus), axis=0)
+
+
+def _find_levels(series: Series) -> Values:
+    return np.asarray(np.median(series[: len(series) // BLOCK * BLOCK, MEAN].reshape(-1, BLOCK), axis=1))
+
+
+def _find_start(series: Series) -> float:
+    """A loss may fall most of the way within its first block."""
+    return float(max(np.median(series[:5, MEAN]), np.median(series[:BLOCK, MEAN])))
+
+
+def _is_calm(series: Series) -> bool:
+    if len(series) < BLOCK:
+        return True
+    levels = _find_levels(series)
+    is_calm = levels <= np.minimum.accumulate(levels) + WOBBLE * _find_start(series)
+    return bool(series[:, MEAN].min() >= 0 and is_calm.mean() >= CALM_SHARE)
+
+
+def _find_good_step(series: Series, levels: Values, limit: float) -> int:
+    """Return the step whose weights gave the last low value of the last low level, or of the block after it."""
+    end = (np.flatnonzero(levels <= limit)[-1] + 2) * BLOCK
+    return int(series[np.flatnonzero(series[:end, MEAN] <= limit)[-1], STEP]) - 1

@@ -1,0 +1,1 @@
+"""A node's network: its interfaces, its free ports, and the links to its neighbors."""

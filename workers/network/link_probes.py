@@ -1,0 +1,95 @@
+"""Probe the network links to the two neighbors of a node.
+
+A probe is a TCP handshake with the neighbor's inbox. Kernels answer it, so a busy process never looks like a broken link. It also needs
+both directions, so the two ends of a link notice a break at the same time. ``workers.policy.membership.lost_nodes`` relies on that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import socket
+import struct
+from collections.abc import Collection
+from typing import Literal
+
+from keepstep.protocol.peer_address import InboxAddress
+from workers.contract.agent_messages import Link
+from workers.system.clock import seconds_since_boot
+from workers.system.processes import is_only_machine
+
+PROBE_S = 0.2  # between two probes of a link
+PENDING = 10  # unanswered probes that may still succeed
+FIRST_CONTACT_S = 5.0  # with ``auto``, a link that never worked is broken after this time at the latest
+# ``network_s: auto``. Ranks without snapshots lose work in a restart, so they get more time.
+WITH_SNAPSHOTS_S, WITHOUT_SNAPSHOTS_S = 2.5, 20.0
+_RESET = struct.pack("ii", 1, 0)  # closes without leaving a socket in TIME_WAIT
+
+
+def silence_limit(seconds: float) -> float:
+    """Return the seconds of silence after which this node counts as cut off, if that is ``seconds`` on a real network.
+
+    A cluster on one machine has no network that could fail. There, silence means that it is busy or a process has died."""
+    return math.inf if is_only_machine() else seconds
+
+
+class _Probe:
+    def __init__(self, address: InboxAddress) -> None:
+        self.address = address
+        self.worked = False
+        self.silent_s = 0.0
+        self._since = 0.0  # when the first unanswered probe began
+        self._pending: list[socket.socket] = []
+
+    def repeat(self) -> None:
+        """Look for an answer, then send the next probe."""
+        now = seconds_since_boot()
+        if any(map(_is_connected, self._pending)):
+            self.worked = True
+            self.close()
+        if not self._pending:
+            self._since = now
+        self.silent_s = now - self._since
+        with contextlib.suppress(OSError):
+            self._pending.append(self.address.connect())
+        if len(self._pending) > PENDING:
+            self._pending.pop(0).close()
+
+    def close(self) -> None:
+        while self._pending:
+            with self._pending.pop() as connection:
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+
+
+def _is_connected(connection: socket.socket) -> bool:
+    try:
+        connection.getpeername()
+    except OSError:
+        return False
+    return True
+
+
+class Links:
+    """The links of one node. Call ``probe`` every PROBE_S seconds. ``limit_s`` never grows, because the coordinator relies on it."""
+
+    def __init__(self, network_s: float | Literal["auto"]) -> None:
+        self._auto = network_s == "auto"
+        self.limit_s = silence_limit(WITHOUT_SNAPSHOTS_S if network_s == "auto" else network_s)
+        self._probes: dict[InboxAddress, _Probe] = {}
+
+    def connect(self, neighbors: Collection[InboxAddress]) -> None:
+        """Probe these neighbors from now on."""
+        for address in self._probes.keys() - set(neighbors):
+            self._probes[address].close()
+        self._probes = {address: self._probes.get(address) or _Probe(address) for address in neighbors}
+
+    def probe(self, restart_is_cheap: bool) -> None:
+        if self._auto and restart_is_cheap:
+            self.limit_s = silence_limit(WITH_SNAPSHOTS_S)
+        for probe in self._probes.values():
+            probe.repeat()
+
+    def broken(self) -> tuple[Link, ...]:
+        """Return the links that have been silent for ``limit_s`` seconds."""
+        first_s = min(self.limit_s, silence_limit(FIRST_CONTACT_S)) if self._auto else self.limit_s
+        return tuple(Link(p.address, p.silent_s) for p in self._probes.values() if p.silent_s >= (self.limit_s if p.worked else first_s))

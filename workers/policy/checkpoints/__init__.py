@@ -1,0 +1,1 @@
+"""PURE: when to save, test and remove checkpoints. Start with ``checkpointing``."""

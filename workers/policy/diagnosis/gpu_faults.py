@@ -1,0 +1,64 @@
+"""PURE: finds the GPU error that ended a rank, in its exception and in its last words.
+
+While a collective is pending, NCCL's watchdog turns any such error into SIGABRT. The verdict must be the same with and without that.
+"""
+
+from __future__ import annotations
+
+import re
+import signal
+
+from keepstep.accelerators.error_texts import Fault
+from keepstep.accelerators.faults import Finding, find_fault
+from workers.contract.messages import FailureClass, RankReport
+from workers.policy.model.causes import Cause
+
+EXCERPT_CHARS = 8192
+WAITED = (Fault.LOST_PEER, Fault.TIMEOUT)
+_BROKEN = (FailureClass.INFRASTRUCTURE, Cause.HARDWARE, "; the GPU may be broken")
+_UNKNOWN = (FailureClass.UNKNOWN, Cause.EXCEPTION, "")
+# Columns: class, cause, addition to the evidence.
+MEANINGS = {
+    Fault.HARDWARE: _BROKEN,
+    Fault.STALLED_GPU: _BROKEN,
+    Fault.USER: (FailureClass.USER, Cause.EXCEPTION, ""),
+    Fault.MEMORY: (FailureClass.OUT_OF_MEMORY, Cause.EXCEPTION, ""),
+    Fault.LOST_PEER: _UNKNOWN,
+    Fault.TIMEOUT: _UNKNOWN,
+    Fault.SYSTEM: (FailureClass.INFRASTRUCTURE, Cause.NETWORK, "; set NCCL_DEBUG=WARN in the job's env to see what failed"),
+    Fault.UNKNOWN: _UNKNOWN,
+    Fault.UNLISTED: _UNKNOWN,
+}
+_CLUTTER = re.compile(r"^(?:\[rank\d+\]: )?(?:frame #\d+: |Extension modules: ).*\n?", re.MULTILINE)
+_WATCHDOG = re.compile(r".*watchdog thread terminated with exception: |what\(\): +")
+
+
+def gpu_fault(rank: RankReport) -> Finding | None:
+    """Return the GPU error of a rank that failed, or None."""
+    if rank.drill is not None or rank.launcher_lost or (rank.error is None and rank.signal not in (None, signal.SIGABRT)):
+        return None
+    printed = find_fault(rank.last_words)
+    if rank.error is None:
+        return printed
+    raised = find_fault(f"{rank.error.type}: {rank.error.message}")
+    chained = find_fault("\n".join(line for line in rank.error.traceback.splitlines() if not line.startswith(" ")))  # without source code
+    if chained is not None and chained.fault in (Fault.USER, Fault.MEMORY):  # the script may have handled it
+        chained = None
+    if raised is None and printed is not None and MEANINGS[printed.fault] is not _BROKEN:  # it follows from the script's own error
+        printed = None
+    return min(filter(None, (raised, chained, printed)), key=lambda found: found.fault, default=None)
+
+
+def evidence(rank: RankReport, found: Finding) -> str:
+    """Return what happened, in the library's words."""
+    error, more = rank.error, MEANINGS[found.fault][2]
+    if error is None or found.line not in f"{error.type}: {error.message}":
+        return f"rank {rank.rank} failed with {_WATCHDOG.sub('', found.line)[:400]}{f' ({error.place})' if error else ''}{more}"
+    return f"rank {rank.rank} raised {error.type}: {found.line.removeprefix(f'{error.type}: ')[:400]} ({error.place}){more}"
+
+
+def excerpt(rank: RankReport, found: Finding) -> str:
+    """Return the traceback or the last lines, without C++ frames. Messages that are not among them follow at the end."""
+    body = _CLUTTER.sub("", rank.error.traceback if rank.error else rank.tail).rstrip()[-(EXCERPT_CHARS // 2) :]
+    missing = [line for line in dict.fromkeys((*rank.last_words.splitlines(), found.line)) if line not in body]
+    return "\n".join((body, *missing)).strip()[-EXCERPT_CHARS:]

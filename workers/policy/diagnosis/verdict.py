@@ -1,0 +1,309 @@
+"""PURE: finds out why ranks ended, which rank is to blame, and which budget pays. ``hang_proof`` judges hangs.
+
+Signals that KeepStep sent are never blamed. An error that only reports a lost peer is secondary: the first other failure is the cause.
+Equal causes at the same place have equal signatures.
+"""
+
+from __future__ import annotations
+
+import signal as signals
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from keepstep.accelerators.error_texts import ABORTED_BY_GLOO, Fault
+from keepstep.accelerators.faults import Finding
+from keepstep.frameworks.registry import BASES, KERAS_3_FIT, LOST_PEER_ABORTS
+from keepstep.snapshot.writing.admission import UNPROTECTED, NoRoomForSnapshots
+from workers.contract.messages import FailureClass, RankReport
+from workers.policy.diagnosis import gpu_faults
+from workers.policy.diagnosis.gpu_faults import gpu_fault
+from workers.policy.model.causes import Cause
+
+_FRAMEWORK_ERRORS = [row.errors for row in BASES.values()]
+# What a rank reports when it loses a peer. The first texts come from what frameworks share:
+# sockets, gloo, gRPC and XLA. NCCL's words are in the vendors' table.
+SECONDARY = (
+    "Connection closed by peer",
+    "Connection reset by peer",
+    "Connection refused",
+    "connectFullMesh failed",
+    "Broken pipe",
+    "UNAVAILABLE: Socket closed",
+    "CoordinationServiceError",
+    "Timed out waiting",
+    *(text for errors in _FRAMEWORK_ERRORS for text in errors.lost_peer),
+    *LOST_PEER_ABORTS,
+)
+# With these, a healthy worker reports an error in the chief's function. The gRPC codes mean: invalid argument, not found, permission
+# denied, out of memory, end of data, damaged data.
+REMOTE_OPERATION, REMOTE_USER_ERRORS = ("Detected at node",), tuple(f"grpc_status:{code}" for code in (3, 5, 7, 8, 11, 15))
+ADDRESS_IN_USE = ("EADDRINUSE", "Address already in use", "address already in use")
+OUT_OF_MEMORY_TYPES = (
+    "MemoryError",
+    *(name for errors in _FRAMEWORK_ERRORS for name in errors.out_of_memory_types),
+)
+OUT_OF_MEMORY_WORDS = (
+    "RESOURCE_EXHAUSTED",  # a status of gRPC and XLA
+    *(text for errors in _FRAMEWORK_ERRORS for text in errors.out_of_memory),
+)
+CHILD_KILLED = tuple(text for errors in _FRAMEWORK_ERRORS for text in errors.child_killed)
+DISK_FULL_WORDS = ("No space left on device", "Disk quota exceeded", "[Errno 28]", "[Errno 122]")
+# Errors that a full disk never causes.
+NEVER_DISK_FULL = (
+    "AssertionError", "AttributeError", "ImportError", "IndexError", "KeyError", "ModuleNotFoundError", "NameError", "NotImplementedError",
+    "SyntaxError", "TypeError", "UnboundLocalError", "ValueError", "ZeroDivisionError",
+)  # fmt: skip
+KERAS_3_FIT_WORDS = ("Attempt to convert a value (PerReplica", ".fit(", "/keras/src/")  # all of them
+OUR_BUG = "this is a bug in KeepStep"
+STALE_STATE_TYPES = ("StateUnavailable",)
+DRILL_EXIT_CODE = int(signals.SIGRTMIN) + 1
+# Signals that come from outside. A process causes all others itself.
+KILLS = (signals.SIGKILL, signals.SIGTERM, signals.SIGINT, signals.SIGHUP)
+# A shell exits with 128 + n if signal n killed its command.
+_BY_SHELL = {128 + n: signals.Signals(n).name for n in (4, 6, 7, 8, 9, 11, 15)}
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """The cause of a failure. ``at``: estimated Unix time of the failure."""
+
+    kind: FailureClass
+    cause: Cause
+    rank: int | None
+    evidence: str  # what happened, without what follows
+    signature: str
+    at: float
+    excerpt: str = ""
+    exit_code: int | None = None
+    signal: int | None = None
+    drill: str | None = None
+    stacks: dict[int, str] = field(default_factory=dict)
+    advice: str = ""  # more facts, and the setting to change
+    node: str | None = None  # the node to blame, if no rank is
+    is_unwitnessed: bool = False  # no agent is left that knows how far the ranks came
+
+    @property
+    def from_outside(self) -> bool:
+        """Whether something outside the program ended the rank: a kill that was not for lack of memory, or a drill."""
+        sent = self.signal if self.signal is not None else (self.exit_code or 0) - 128
+        return self.drill is not None or (self.kind == FailureClass.INFRASTRUCTURE and sent in KILLS)
+
+
+def failed(rank: RankReport) -> bool:
+    """Return whether the rank exited with a nonzero code or was killed by a signal that KeepStep did not send. A serving rank
+    must not exit at all."""
+    exited = rank.exit_code is not None and (rank.exit_code != 0 or rank.serves)
+    return not rank.signaled_by_us and (exited or rank.signal is not None)
+
+
+def secondary(rank: RankReport) -> bool:
+    """Return whether the rank failed only because it lost a peer."""
+    if not failed(rank):
+        return False
+    if (found := _gpu_error(rank)) is not None:
+        vague = found.fault >= Fault.SYSTEM and any(words in _gpu_messages(rank) for words in SECONDARY)
+        return vague or found.fault in gpu_faults.WAITED
+    if _only_signal(rank):
+        return rank.signal == signals.SIGABRT and _printed(rank, (ABORTED_BY_GLOO, *LOST_PEER_ABORTS))
+    return _says(rank, SECONDARY) and not (rank.role and _says(rank, REMOTE_OPERATION) and _says(rank, REMOTE_USER_ERRORS))
+
+
+def judge(ranks: Sequence[RankReport]) -> Verdict | None:
+    """Return the verdict on one generation, or None if no rank failed."""
+    failures = sorted((r for r in ranks if failed(r)), key=lambda r: (secondary(r), _vague(r), r.ended_at or 0.0, r.rank))
+    if not failures:
+        return None
+    first = failures[0]
+    left_early = [r for r in ranks if r.exit_code == 0 and not r.signaled_by_us]
+    if secondary(first) and left_early:
+        early = min(left_early, key=lambda r: r.ended_at or 0.0)
+        return _early_exit(early, first)
+    if first.launcher_lost:
+        evidence = f"the launcher on node {first.place.label} exited, which ended its ranks"
+        signature = f"launcher_lost {first.node_index}"
+        return Verdict(FailureClass.INFRASTRUCTURE, Cause.LAUNCHER_LOST, None, evidence, signature, first.ended_at or 0.0)
+    if (found := _gpu_error(first)) is not None:
+        return _by_gpu_error(first, found)
+    return _by_signal(first) if _only_signal(first) else _by_exit(first)
+
+
+def only_secondary(ranks: Sequence[RankReport]) -> bool:
+    """Return whether the real cause may still appear: all failures so far are secondary, and some ranks are running."""
+    failures = [r for r in ranks if failed(r)]
+    running = [r for r in ranks if r.exit_code is None and r.signal is None]
+    return bool(failures) and bool(running) and all(secondary(r) for r in failures) and not any(r.exit_code == 0 for r in ranks)
+
+
+def judge_success(ranks: Sequence[RankReport], steps: int | None, missing: Sequence[str], now: float) -> Verdict | None:
+    """Check ``success`` after all ranks exited with code 0. ``steps``: required of each rank; ``missing``: files that no node has."""
+    behind = [r for r in ranks if steps is not None and max(r.step or 0, r.restored or 0) < steps]
+    if not behind and not missing:
+        return None
+    reached = [f"rank {r.rank} only reached step {max(r.step or 0, r.restored or 0)} of success.steps = {steps}" for r in behind[:1]]
+    if behind and behind[0].counted:
+        reached.append("KeepStep counted the optimizer's updates, so use `outputs` instead if the script counts differently")
+    not_found = [f"success.files not found: {', '.join(missing[:5])}"] if missing else []
+    evidence = f"all ranks exited with code 0, but the job is incomplete: {'; '.join(reached + not_found)}"
+    blamed, tail = (behind[0].rank, behind[0].tail) if behind else (None, "")
+    at = max((r.ended_at or now for r in ranks), default=now)
+    return Verdict(FailureClass.USER, Cause.INCOMPLETE, blamed, evidence, "incomplete", at, excerpt=tail, exit_code=0)
+
+
+def judge_unseen_files(files: Sequence[str], now: float) -> Verdict:
+    """Return the verdict for a node that does not report whether it has the files. The script is not to blame."""
+    evidence = f"all ranks exited with code 0, but some nodes did not report whether success.files exist: {', '.join(files[:5])}"
+    return Verdict(FailureClass.INFRASTRUCTURE, Cause.FILES_UNSEEN, None, evidence, "files_unseen", now)
+
+
+def _early_exit(early: RankReport, victim: RankReport) -> Verdict:
+    where = f"at step {early.step}" if early.step else "before its first step"
+    at = early.ended_at or 0.0
+    return Verdict(
+        FailureClass.USER,
+        Cause.EARLY_EXIT,
+        early.rank,
+        f"rank {early.rank} exited with code 0 {where} while rank {victim.rank} was still running",
+        f"early_exit rank {early.rank}",
+        at,
+        excerpt=early.tail,
+        exit_code=0,
+    )
+
+
+def _only_signal(rank: RankReport) -> bool:
+    """Return whether a signal explains the rank's end. A crash that follows an exception does not."""
+    from_outside = rank.signal in KILLS or rank.drill is not None or _printed(rank, LOST_PEER_ABORTS)
+    return rank.signal is not None and (rank.error is None or from_outside)
+
+
+def _gpu_error(rank: RankReport) -> Finding | None:
+    found = None if rank.signal in KILLS else gpu_fault(rank)
+    clearer = (*ADDRESS_IN_USE, *OUT_OF_MEMORY_WORDS, *DISK_FULL_WORDS)
+    if found is not None and found.fault >= Fault.SYSTEM and rank.error and _message_has(rank, clearer):
+        return None
+    return found
+
+
+def _vague(rank: RankReport) -> bool:
+    """Return whether another rank's failure may have caused this one's. NCCL reports some lost peers as system errors."""
+    return (found := _gpu_error(rank)) is not None and found.fault >= Fault.SYSTEM
+
+
+def _by_gpu_error(rank: RankReport, found: Finding) -> Verdict:
+    kind, cause, _ = gpu_faults.MEANINGS[Fault.LOST_PEER if secondary(rank) else found.fault]
+    evidence, excerpt = gpu_faults.evidence(rank, found), gpu_faults.excerpt(rank, found)
+    # Kernels run behind the script, so one error shows at changing places. Running out of memory does not.
+    signature = f"{rank.error.type} at {rank.error.place}" if rank.error and found.fault is Fault.MEMORY else found.text
+    return Verdict(kind, cause, rank.rank, evidence, signature, rank.ended_at or 0.0, excerpt, rank.exit_code, rank.signal)
+
+
+def _by_signal(rank: RankReport) -> Verdict:
+    assert rank.signal is not None
+    name = signals.Signals(rank.signal).name if rank.signal in set(signals.Signals) else f"signal {rank.signal}"
+    who = f" rank {rank.rank}" if rank.signal in KILLS else ""  # a crash of the program may hit any rank
+    kind, cause, signature = FailureClass.INFRASTRUCTURE, Cause.SIGNAL, f"signal {name}{who}"
+    how = f", sent by drill {rank.drill}" if rank.drill else ""
+    if rank.signal == signals.SIGKILL and rank.oom_killed is not None and rank.drill != "kill":
+        kind, cause, signature = FailureClass.OUT_OF_MEMORY, Cause.OOM_KILLED, "oom_killed"
+        how = f": {rank.oom_killed}" + (f" (drill {rank.drill})" if rank.drill else "")
+    evidence = f"rank {rank.rank} was killed by {name}{how}"
+    at = rank.ended_at or 0.0
+    return Verdict(kind, cause, rank.rank, evidence, signature, at, rank.tail, signal=rank.signal, drill=rank.drill)
+
+
+def _by_exit(rank: RankReport) -> Verdict:
+    at = rank.ended_at or 0.0
+    if rank.drill is not None and rank.exit_code == DRILL_EXIT_CODE:
+        evidence = f"rank {rank.rank} exited with code {rank.exit_code}, injected by drill {rank.drill}"
+        return Verdict(
+            FailureClass.INFRASTRUCTURE, Cause.EXIT_CODE, rank.rank, evidence, "drill exit", at, rank.tail, rank.exit_code, drill=rank.drill
+        )
+    error = rank.error
+    default_cause = Cause.EXCEPTION if error is not None else Cause.EXIT_CODE
+    kind, cause, how = next((k, c, h) for applies, k, c, h in CLASSES if applies(rank))
+    more = how.format(oom_killed=rank.oom_killed, disk=rank.disk_full or "the error says so, but there is free space now")
+    if error is None:
+        by_shell = _BY_SHELL.get(rank.exit_code or 0)
+        killed = f": its command was killed by {by_shell}" if by_shell else ""
+        evidence = f"rank {rank.rank} exited with code {rank.exit_code}{killed}{more}"
+        signature = f"{cause or 'exit code'} {rank.exit_code} rank {rank.rank}"
+        return Verdict(kind, cause or default_cause, rank.rank, evidence, signature, at, rank.tail, rank.exit_code)
+    drill = rank.drill if rank.drill == "oom" and kind == FailureClass.OUT_OF_MEMORY else None
+    evidence = f"rank {rank.rank} raised {error.summary}{more}"
+    signature = f"{error.type} at {error.place}"
+    return Verdict(
+        kind, cause or default_cause, rank.rank, evidence, signature, at, error.traceback[-8192:], rank.exit_code, rank.signal, drill
+    )
+
+
+def _says(rank: RankReport, words: Sequence[str]) -> bool:
+    """Search the rank's exception, or its last log lines if there is none."""
+    text = rank.error.message + rank.error.traceback if rank.error else rank.tail
+    return any(w in text for w in words)
+
+
+def _printed(rank: RankReport, texts: Sequence[str]) -> bool:
+    return any(text in rank.tail or text in rank.last_words for text in texts)
+
+
+def _gpu_messages(rank: RankReport) -> str:
+    return rank.last_words + (rank.error.message if rank.error else "")
+
+
+def _type_is(rank: RankReport, names: Sequence[str]) -> bool:
+    return rank.error is not None and rank.error.type.rsplit(".", 1)[-1] in names
+
+
+def _message_has(rank: RankReport, words: Sequence[str]) -> bool:
+    return any(w in (rank.error.message if rank.error else rank.tail) for w in words)
+
+
+def _is_disk_full(rank: RankReport) -> bool:
+    return _message_has(rank, DISK_FULL_WORDS) or (rank.disk_full is not None and not _type_is(rank, NEVER_DISK_FULL))
+
+
+# Classifies exceptions and exit codes; the first row that applies counts. Columns: condition, class, cause (None: "exception" or
+# "exit_code"), addition to the evidence.
+CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, Cause | None, str], ...] = (
+    (
+        lambda r: r.error is not None and r.error.raised_by_keepstep,
+        FailureClass.INFRASTRUCTURE,
+        Cause.CANNOT_START,
+        "; the script had not started yet",
+    ),
+    (
+        lambda r: r.exit_code == 0,
+        FailureClass.USER,
+        Cause.EARLY_EXIT,
+        ", but its role must serve until the job ends; call keepstep.start()",
+    ),
+    # By its text, because full shared memory may have no room for the error report either.
+    (lambda r: _says(r, [f"{NoRoomForSnapshots.__name__}: "]), FailureClass.OUT_OF_MEMORY, None, f"; {UNPROTECTED}"),
+    (lambda r: _type_is(r, OUT_OF_MEMORY_TYPES), FailureClass.OUT_OF_MEMORY, None, ""),
+    (lambda r: r.error is not None and _message_has(r, OUT_OF_MEMORY_WORDS), FailureClass.OUT_OF_MEMORY, None, ""),
+    (
+        lambda r: r.oom_killed is not None and (r.exit_code == 128 + signals.SIGKILL or _says(r, CHILD_KILLED)),
+        FailureClass.OUT_OF_MEMORY,
+        Cause.OOM_KILLED,
+        ": {oom_killed}",
+    ),
+    (_is_disk_full, FailureClass.DISK_FULL, Cause.DISK_FULL, "; disk full: {disk}"),
+    (
+        lambda r: _message_has(r, ADDRESS_IN_USE),
+        FailureClass.INFRASTRUCTURE,
+        None,
+        " (the port is in use. If your script sets it, use another port, or 0 for any free one)",
+    ),
+    (lambda r: _type_is(r, STALE_STATE_TYPES), FailureClass.INFRASTRUCTURE, Cause.STALE_STATE, ""),
+    (lambda r: all(_says(r, [words]) for words in KERAS_3_FIT_WORDS), FailureClass.USER, None, f". {KERAS_3_FIT}"),
+    (secondary, FailureClass.UNKNOWN, None, ""),
+    (
+        lambda r: r.error is not None and _says(r, CHILD_KILLED),
+        FailureClass.INFRASTRUCTURE,
+        None,
+        "; a signal killed one of its child processes",
+    ),
+    (lambda r: r.error is None and r.exit_code in _BY_SHELL, FailureClass.INFRASTRUCTURE, None, ""),
+    (lambda r: r.error is not None and r.error.is_internal, FailureClass.INTERNAL, Cause.INTERNAL_ERROR, f"; {OUR_BUG}"),
+    (lambda r: True, FailureClass.USER, None, ""),
+)

@@ -1,0 +1,137 @@
+"""PURE: resumes from an older snapshot on purpose, and holds the state from before the restart until the resume has a verdict.
+
+    agents pin the held step -> verdict -> it differs: the step becomes a checkpoint, which unpins it
+                                        -> otherwise: Unpin
+
+Rounds, parity and copies treat the newest step as the restored one, and ranks take no snapshot up to it. So it survives another failure.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.protocol.report import Source
+from keepstep.protocol.verification import SketchHeader, Verification
+from keepstep.reasons import EventReason
+from workers.contract.agent_messages import RestoreOrder
+from workers.policy.integrity.second_try import choose_rerun_base, is_crash_untested, revoke_skip
+from workers.policy.integrity.verification import MAX_REPEAT_SECONDS, find_exemption, is_proven, last_clear_verdict, repeat_base
+from workers.policy.model.checkpoint_actions import Unpin
+from workers.policy.model.group import Group, Stage
+from workers.policy.model.observation import Observation, holders
+from workers.policy.snapshots.restore_plan import is_in_all_slots, older_states
+
+NO_BASE = f"KeepStep goes back only if a snapshot lies right before an update, at most one step or {MAX_REPEAT_SECONDS:.0f} s earlier"
+INTERRUPTED = "The last restart had already tried to repeat a step, so this one took the newest state"
+STILL_HELD = "The nodes still hold the state from before a resume that differed"
+STALE_FILES = (
+    "The ranks went back to step {base} to verify a resume, and ended before step {newest}. The state of step {newest} is not affected. "
+    "Check the files that your script writes in these steps, such as a best model: they may be stale or incomplete"
+)
+_RANKS_RUN = (Stage.LAUNCHING, Stage.TRAINING, Stage.ENDING)
+
+
+def plan_repeat(group: Group, seen: Observation, newest: RestoreOrder, now: float) -> tuple[Group, RestoreOrder]:
+    """Return what to restore and to hold in memory, given the ``newest`` state."""
+    group = group.with_verification(obstacle="")
+    uses_slots = newest.source in (Source.MEMORY, Source.PEER) and newest.world_size is None
+    if (unsaved := group.step_to_keep) is not None:
+        if uses_slots and (unsaved == newest.step or (unsaved < newest.step and is_in_all_slots(group, seen, unsaved))):
+            return group.with_verification(obstacle=STILL_HELD), replace(newest, held_step=unsaved)
+        text = f"step {unsaved}, the state from before the resume that differed, left the nodes' memory before it could be saved"
+        group = group.say(now, EventReason.CHECKPOINT_FAILED, text)
+        group = group.with_stored(kept_step=None) if group.stored.kept_step == unsaved else group
+    group = group.with_verification(differing_step=None)
+    if not uses_slots or find_exemption(group, newest):
+        return group, newest
+    headers = _list_sketches(group, seen)
+    older = older_states(group, seen, newest) if headers else {}
+    usable = [header for header in headers if header.base_step in older]
+    if (base := choose_rerun_base(group, newest.step, usable)) is not None:
+        return group, replace(older[base], newest_step=newest.step, held_step=newest.step)
+    if any(header.base_step == newest.step for header in headers):
+        return group, replace(newest, held_step=newest.step)
+    if is_proven(group, headers):
+        return group, newest
+    if group.restore is not None and group.restore.newest_step == newest.step:
+        return group.with_verification(obstacle=INTERRUPTED), newest
+    base = repeat_base(group, newest.step, usable)
+    if base is None:
+        return group.with_verification(obstacle=NO_BASE), newest
+    return group, replace(older[base], newest_step=newest.step, held_step=newest.step)
+
+
+def _list_sketches(group: Group, seen: Observation) -> list[SketchHeader]:
+    headers = (header for agent in holders(group, seen) if agent.status for header in agent.status.sketches)
+    return [header for header in headers if header.world_size == group.spec.world_size]
+
+
+def find_wrong_ending(group: Group) -> str:
+    """Return why ranks that all exited with code 0 have not ended with the newest state. Empty if they have."""
+    newest = group.restore.newest_step if group.restore else None
+    if newest is None or any(rank.has_stepped_down for rank in group.ranks):
+        return ""
+    step = max(rank.step or 0 for rank in group.ranks)
+    if step < newest:
+        return f"the script ended before step {newest}"
+    differs = any(resume.verification is Verification.DIFFERS for resume in group.verification.resumes[-1:])
+    return f"the script ended with another result of step {newest}" if differs and step == newest else ""
+
+
+def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
+    """Warn if the decision that led from ``before`` to ``group`` ends a generation in the middle of its repeat."""
+    restore = before.restore
+    if (
+        restore is None
+        or restore.newest_step is None
+        or before.generation.training
+        or before.stage not in _RANKS_RUN
+        or group.stage in _RANKS_RUN
+    ):
+        return group
+    restored = [
+        rank for rank in group.ranks if rank.generation == before.generation.number and rank.restored_at and not rank.has_stepped_down
+    ]
+    steps = [rank.step or 0 for rank in restored if rank.first_step_at or rank.exit_code != 0]  # the others have skipped their loop
+    if all(step >= restore.newest_step for step in steps):
+        return group
+    if group.stage is Stage.STOPPING and is_crash_untested(group, restore.newest_step):
+        return revoke_skip(group, restore.newest_step)  # the next start writes these files again, or warns
+    return group.say(now, EventReason.WORK_SKIPPED, STALE_FILES.format(base=restore.step, newest=restore.newest_step))
+
+
+def is_doubtful_repeat(group: Group, step: int) -> bool:
+    """Return whether the snapshots of ``step`` come from a repeat that has not passed. The bypassed checkpoint has the original."""
+    return (
+        group.stored.bypassed is not None
+        and group.stored.bypassed.step == step
+        and last_clear_verdict(group) in (None, Verification.DIFFERS)
+    )
+
+
+def has_hold_cost_checkpoint(group: Group) -> bool:
+    """Return whether the ranks have passed the first periodic checkpoint after the held step, and none was tried since."""
+    restore, every, state = group.restore, group.spec.checkpoint.every_steps, group.checkpointing
+    if restore is None or restore.held_step is None or not isinstance(every, int):
+        return False
+    due = (restore.reached_step // every + 1) * every
+    tried = max(state.asked, state.failed, *((c.generation, c.step) for c in group.stored.checkpoints))
+    return tried < (group.generation.number, due) and all((rank.step or 0) > due + 1 for rank in group.ranks)  # a pin may be one step late
+
+
+def is_only_held(group: Group, seen: Observation) -> bool:
+    """Return whether a rank has pinned the held step, and that is not meant for a checkpoint."""
+    held = group.restore.held_step if group.restore else None
+    needed = group.step_to_keep if group.stage is Stage.ENDING else group.verification.differing_step  # no restore test follows then
+    if held is None or held == needed:
+        return False
+    return any(held in agent.status.pinned.values() for agent in seen.agents if agent.status)
+
+
+def release_held(group: Group, seen: Observation) -> tuple[Unpin, ...]:
+    """Let the ranks overwrite the held step once the resume has a verdict that does not need it."""
+    if group.verification.is_pending or not is_only_held(group, seen):
+        return ()
+    assert group.restore is not None
+    assert group.restore.held_step is not None
+    return (Unpin((group.restore.held_step,)),)

@@ -1,0 +1,134 @@
+"""PURE: the actions that a decision can ask of the coordinator. Each is safe to repeat."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from keepstep.protocol.peer_address import InboxAddress
+from workers.contract.agent_messages import AgentStatus, GenerationId, Lineage, OutputsResult, RestoreOrder
+from workers.contract.messages import NodePlace
+from workers.contract.orders import AgentOrder
+from workers.policy.model.checkpoint_actions import Order, Task
+
+
+@dataclass(frozen=True)
+class StopRanks(AgentOrder[AgentStatus]):
+    """Send SIGKILL to all processes of all ranks up to ``generation``."""
+
+    generation: int
+
+
+@dataclass(frozen=True)
+class TerminateRanks(AgentOrder[AgentStatus]):
+    """Send SIGTERM to each training rank's main process, once."""
+
+    generation: int
+
+
+@dataclass(frozen=True)
+class RestartRank(AgentOrder[AgentStatus]):
+    """Kill and replace the process of a serving rank, if the rank has restarted exactly ``restarts`` times in ``generation``."""
+
+    generation: int
+    rank: int
+    restarts: int
+
+
+@dataclass(frozen=True)
+class PauseRanks(AgentOrder[None]):
+    """Ask the ranks of ``generation`` to take a snapshot after ``step`` and wait."""
+
+    generation: int
+    step: int
+
+
+@dataclass(frozen=True)
+class Regroup:
+    """Make agents adopt a new lineup. They keep snapshots that no longer belong to their ranks as copies."""
+
+    lineup: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class Release:
+    """End the agent of a retired node, and free its resources."""
+
+    place: NodePlace
+
+
+@dataclass(frozen=True)
+class TakeStacks(AgentOrder[AgentStatus]):
+    """Collect the Python stacks of all ranks as evidence. ``asked_at`` identifies the request."""
+
+    asked_at: float
+
+
+@dataclass(frozen=True)
+class Launch:
+    """Fork the ranks of ``generation``. ``await_step``: the first step that no earlier generation finished."""
+
+    generation: int
+    restore: RestoreOrder
+    await_step: int
+
+
+@dataclass(frozen=True)
+class ReadCatalog:
+    """List the checkpoints in storage. ``asked_at`` identifies the request."""
+
+    asked_at: float
+
+
+@dataclass(frozen=True)
+class StageCheckpoint(AgentOrder[AgentStatus]):
+    """Read a checkpoint into shared memory on every node and verify it."""
+
+    long = True
+    url: str
+
+
+@dataclass(frozen=True)
+class Unstage(AgentOrder[AgentStatus]):
+    """Free the memory of staged checkpoints after the ranks have restored."""
+
+
+@dataclass(frozen=True)
+class DropSnapshots(AgentOrder[AgentStatus]):
+    """On nodes with the lineage of ``stale``, remove the steps that ``successor`` has not restored; None: all."""
+
+    stale: GenerationId
+    successor: Lineage | None
+
+
+@dataclass(frozen=True)
+class FetchState:
+    """Send each node that still needs it its part of ``restore_plan.plan_fetches``."""
+
+    generation: int
+
+
+@dataclass(frozen=True)
+class AllowRestore(AgentOrder[AgentStatus]):
+    """Let the waiting ranks of ``generation`` read their state, and remove newer snapshots."""
+
+    generation: int
+
+
+@dataclass(frozen=True)
+class SendCopies(AgentOrder[AgentStatus]):
+    """Send the newest snapshots to the copy holder at ``to`` from now on, also in later generations. None: stop."""
+
+    to: InboxAddress | None
+
+
+@dataclass(frozen=True)
+class StoreOutputs(AgentOrder[OutputsResult]):
+    """Copy the outputs that the ranks of ``generation`` have left to storage."""
+
+    long = True
+    generation: int
+
+
+RankAction = StopRanks | TerminateRanks | RestartRank | PauseRanks | TakeStacks | Launch
+StateAction = ReadCatalog | StageCheckpoint | Unstage | DropSnapshots | FetchState | AllowRestore | SendCopies
+Action = RankAction | StateAction | Regroup | Release | StoreOutputs | Order | Task

@@ -1,0 +1,161 @@
+"""PURE: checkpoint actions of a coordinator, and their results. ``checkpointing`` decides their sequence.
+
+``Unpin`` is repeated until the pins are gone. ``RequestCheckpoint`` is sent once; if it is lost, a later step is requested. Tasks take
+longer: each runs once and ends with one result.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from workers.contract.agent_messages import CheckpointFound, Repair, RestoreTestResult
+from workers.contract.messages import CheckpointRecord
+from workers.contract.orders import AgentOrder
+
+
+@dataclass(frozen=True)
+class RequestCheckpoint(AgentOrder[None]):
+    """Order: pin the ranks' snapshots of ``step``."""
+
+    step: int
+
+
+@dataclass(frozen=True)
+class Unpin(AgentOrder[None]):
+    """Order: allow the ranks to overwrite their snapshots of ``steps``."""
+
+    steps: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class SeparateReplicas(AgentOrder[None]):
+    """Order: let each rank save its whole replica from its next snapshot on."""
+
+    generation: int
+
+
+@dataclass(frozen=True)
+class NameDifference:
+    """Task: find the arrays in which the replicas of two ranks differ. It never fails."""
+
+    step: int
+    ranks: tuple[int, int]
+
+
+@dataclass(frozen=True)
+class SaveCheckpoint:
+    """Task: write the snapshots of ``step`` to storage and commit them. ``last``: the ranks have ended; ``absent``: nodes to skip."""
+
+    generation: int
+    step: int
+    last: bool = False
+    absent: frozenset[int] = frozenset()
+    repairs: tuple[Repair, ...] = ()
+    is_base: bool = False  # see ``keepstep.snapshot.formats.checkpoint_format``
+
+
+@dataclass(frozen=True)
+class TryRestore:
+    """Task: restore a checkpoint on every node as a test."""
+
+    url: str
+    step: int
+
+
+@dataclass(frozen=True)
+class ReadBack:
+    """Task: let the nodes verify all bytes of a checkpoint, then list all in storage. ``drilled``: a drill damaged it."""
+
+    url: str
+    drilled: bool = False
+
+
+@dataclass(frozen=True)
+class Prune:
+    """Task: remove old checkpoints and incomplete ones."""
+
+    urls: tuple[str, ...]
+
+
+Order = RequestCheckpoint | Unpin | SeparateReplicas
+Task = SaveCheckpoint | TryRestore | ReadBack | Prune | NameDifference
+
+
+@dataclass(frozen=True)
+class Failed:
+    """``unwanted``: the generation ended first, so storage is not to blame; ``agent_died``: or froze, so another try may work;
+    ``unusable``: a snapshot of this step is damaged or gone, so only another step can be saved."""
+
+    task: Task
+    problem: str
+    unwanted: bool = False
+    agent_died: bool = False
+    unusable: bool = False
+    storage_away: bool = False  # it gave an error, hung, was full or was not mounted
+    is_full: bool = False  # storage has no room, or the quota is used up
+
+
+@dataclass(frozen=True)
+class Saved:
+    """``late``: storage committed it after a timeout that was already reported as ``Failed``."""
+
+    record: CheckpointRecord
+    late: bool = False
+
+
+@dataclass(frozen=True)
+class RestoreTried:
+    """``trials``: by node; None if the ranks were stopped during the test."""
+
+    task: TryRestore
+    trials: tuple[RestoreTestResult | None, ...]
+
+
+@dataclass(frozen=True)
+class BytesRead:
+    """``damage``: None if the checkpoint is intact; then ``found`` lists all in storage, newest first."""
+
+    task: ReadBack
+    damage: str | None
+    seconds: float
+    found: tuple[CheckpointFound, ...] = ()
+    kept_steps: frozenset[int] = frozenset()  # ``CheckpointInventory.kept_step`` of all attempts
+
+
+@dataclass(frozen=True)
+class Pruned:
+    """``stuck``: why some could not be removed."""
+
+    urls: tuple[str, ...]
+    stuck: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class DifferenceNamed:
+    arrays: str  # see ``replicas.name_arrays``
+
+
+Result = Saved | DifferenceNamed | RestoreTried | BytesRead | Pruned | Failed
+
+
+@dataclass(frozen=True)
+class CheckpointState:
+    """Progress of checkpointing, besides the checkpoint records."""
+
+    asked: tuple[int, int] = (-1, 0)  # (generation, step) of the last request
+    missed: bool = False  # not all ranks have pinned a checkpoint's step, so another one is due
+    failed: tuple[int, int] = (-1, 0)  # (generation, step) of the last failed save; a thread may still write its files
+    failures: int = 0  # failed saves in a row
+    retry_at: float = 0.0  # earliest next save
+    restores: bool | None = None  # result of the last restore test
+    tried: str | None = None  # URL of the last checkpoint with a restore test, whatever its result
+    read_back: str | None = None  # URL of the last checkpoint that was read back, whatever its result
+    last_problem: str | None = None  # why the final state is not in storage
+    last_unusable: tuple[int, ...] = ()  # steps that could not become the final checkpoint, newest first
+    last_tries: int = 0  # failed writes of the final checkpoint
+    full_at: tuple[float, ...] = ()  # the last two times at which storage was full
+    base_generation: int = -1  # the newest one that has tried to write a base checkpoint
+
+    def without_last_tries(self) -> CheckpointState:
+        """Forget a final checkpoint that has failed, because the job trains on."""
+        return replace(self, last_problem=None, last_unusable=(), last_tries=0)

@@ -1,0 +1,288 @@
+"""PURE: the state of a group, and the decision that leads to its next state.
+
+The coordinator saves the Group with its agents before it acts, so that a restarted coordinator continues where the last one stopped.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+from typing import Any
+
+from keepstep.reasons import WARNINGS, Affects, EventReason, Reason
+from workers.contract.agent_messages import CheckpointFound, RestoreOrder
+from workers.contract.group_spec import GroupSpec
+from workers.contract.messages import (
+    CheckpointCheck,
+    CheckpointRecord,
+    FirstRestore,
+    GroupEvent,
+    NodePlace,
+    Outcome,
+    RankReport,
+)
+from workers.contract.protection import LaterStage, ProtectionState
+from workers.policy.model.actions import Action
+from workers.policy.model.checkpoint_actions import CheckpointState
+from workers.policy.model.group_state import (
+    Books,
+    CheckpointInventory,
+    EndRequest,
+    EventLog,
+    FailureHistory,
+    Generation,
+    GroupResult,
+    Recovery,
+    StepProgress,
+    StorageWait,
+    VerificationState,
+)
+from workers.policy.model.membership import Roster
+from workers.policy.model.replica_state import ReplicaState
+
+ONE_CLEANING_S = 60.0  # files that vanish within this time, on any nodes, get one event
+REPEAT_S = 1.0  # repeat an action this often until its effect is visible
+KEPT_RECORDS = 200  # of checkpoints
+KEPT_INCIDENTS = 50
+
+
+class Stage(StrEnum):
+    """What the coordinator is doing; finer than GroupPhase."""
+
+    PLACING = "PLACING"  # waiting for agents to respond
+    WARMING = "WARMING"  # launchers import the framework, agents unpack the working directory
+    LOCATING = "LOCATING"  # looking for the state to start from
+    STAGING = "STAGING"  # agents read and verify a checkpoint
+    LAUNCHING = "LAUNCHING"
+    TRAINING = "TRAINING"
+    STOPPING = "STOPPING"  # after a failure or for a move: ranks are being stopped, a new generation follows
+    REPLACING = "REPLACING"  # waiting for other nodes, and for the ranks on lost ones to end
+    FINISHING = "FINISHING"  # all ranks exited with code 0; the final checkpoint is being written
+    ENDING = "ENDING"  # on request: SIGTERM was sent, the grace period is running
+    SAVING = "SAVING"  # on request, for a preemption, or after the last failure: ranks are stopped, then the newest snapshot is written
+    CLOSING = "CLOSING"  # the outcome is known, remaining processes are being stopped
+    ENDED = "ENDED"
+
+
+@dataclass(frozen=True)
+class Group:
+    """All that the coordinator of an attempt remembers between two decisions."""
+
+    spec: GroupSpec
+    stage: Stage
+    since: float
+    generation: Generation  # the newest one launched
+    roster: Roster
+    books: Books
+    progress: StepProgress = field(default_factory=StepProgress)
+    history: FailureHistory = field(default_factory=FailureHistory)
+    stored: CheckpointInventory = field(default_factory=CheckpointInventory)
+    log: EventLog = field(default_factory=EventLog)
+    result: GroupResult = field(default_factory=GroupResult)
+    incarnations: dict[int, str] = field(default_factory=dict)  # by node: the agent process that launched this generation
+    recovery: Recovery | None = None
+    first_restore: FirstRestore | None = None
+    restore: RestoreOrder | None = None
+    away_since: float | None = None  # since when a listed checkpoint cannot be read
+    storage_wait: StorageWait | None = None
+    unfetched: tuple[int, ...] = ()  # steps that could not be completed from the nodes' memory in this recovery
+    checkpointing: CheckpointState = field(default_factory=CheckpointState)
+    ranks: tuple[RankReport, ...] = ()  # newest reports of training ranks, also while agents do not respond
+    serving: tuple[RankReport, ...] = ()  # the same for serving ranks
+    end: EndRequest | None = None
+    started_at: float | None = None
+    fence: int = 0  # highest fencing token of any server; lower ones are refused
+    preparing: str = ""  # what a node of the lineup does before it can get ready
+    replicas: ReplicaState = field(default_factory=ReplicaState)
+    protection: ProtectionState = field(default_factory=ProtectionState)
+    verification: VerificationState = field(default_factory=VerificationState)
+
+    def go(self, stage: Stage, now: float) -> Group:
+        return replace(self, stage=stage, since=now, away_since=None)
+
+    def stop_training(self, stage: Stage, now: float) -> Group:
+        """Go to a stage that stops the ranks of this generation."""
+        return self.go(stage, now).with_generation(training=False, stacks_asked_at=None)
+
+    def waiting_for_storage(self, now: float, problem: str, **changes: Any) -> Group:
+        """Begin or continue a wait. It keeps its first problem, so that the job's message does not change with each try."""
+        return replace(self, storage_wait=replace(self.storage_wait or StorageWait(now, problem), **changes))
+
+    @property
+    def may_wait_to_save(self) -> bool:
+        """Whether the final checkpoint is tried until storage accepts it. A job that should make room trains on instead."""
+        if self.end is not None:
+            return self.end.will_resume
+        if self.stage is Stage.FINISHING or self.result.outcome is not None:
+            return True
+        return not self.roster.vacates if self.depends_on_holder else self.roster.vacate is None
+
+    @property
+    def depends_on_holder(self) -> bool:
+        """Whether only the copy holder has the job's state: its one node is lost, or the replacement has not fetched the copy yet."""
+        roster = self.roster
+        is_replaced = roster.last_trained_size == 1 and len(roster.leaving) == 1  # another leaving node would have the state too
+        return roster.needs_copy and len(self.spec.nodes) == 1 and (bool(roster.lost) or is_replaced)
+
+    def with_generation(self, **changes: Any) -> Group:
+        return replace(self, generation=replace(self.generation, **changes))
+
+    def with_progress(self, **changes: Any) -> Group:
+        return replace(self, progress=replace(self.progress, **changes))
+
+    def with_history(self, **changes: Any) -> Group:
+        return replace(self, history=replace(self.history, **changes))
+
+    def with_stored(self, **changes: Any) -> Group:
+        return replace(self, stored=replace(self.stored, **changes))
+
+    def with_log(self, **changes: Any) -> Group:
+        return replace(self, log=replace(self.log, **changes))
+
+    def with_result(self, **changes: Any) -> Group:
+        return replace(self, result=replace(self.result, **changes))
+
+    def with_roster(self, **changes: Any) -> Group:
+        return replace(self, roster=replace(self.roster, **changes))
+
+    def with_copy(self, **changes: Any) -> Group:
+        is_same = all(getattr(self.roster.copy, name) == value for name, value in changes.items())
+        return self if is_same else self.with_roster(copy=replace(self.roster.copy, **changes))
+
+    def with_replicas(self, **changes: Any) -> Group:
+        return replace(self, replicas=replace(self.replicas, **changes))
+
+    def with_protection(self, **changes: Any) -> Group:
+        return replace(self, protection=replace(self.protection, **changes))
+
+    def with_verification(self, **changes: Any) -> Group:
+        return replace(self, verification=replace(self.verification, **changes))
+
+    @property
+    def step_to_keep(self) -> int | None:
+        """The step from before a resume that differed, until it has a checkpoint."""
+        step = self.verification.differing_step
+        return None if step is None or any(c.step == step and c.url not in self.stored.damaged for c in self.stored.checkpoints) else step
+
+    @property
+    def later_stage(self) -> LaterStage | None:
+        """The job's later stage without snapshots, if this generation has reached it."""
+        later = self.protection.later_stage
+        return later if later and later.starts.generation == self.generation.number else None
+
+    @property
+    def members(self) -> tuple[NodePlace, ...]:
+        """All nodes that need an agent."""
+        return (*self.spec.nodes, *(spare.place for spare in self.roster.spares), *self.roster.leaving, *self.roster.bystanders)
+
+    def place(self, index: int) -> NodePlace:
+        position = self.spec.positions.get(index)
+        return next(place for place in self.members if place.index == index) if position is None else self.spec.nodes[position]
+
+    def report_of(self, rank: int | None) -> RankReport | None:
+        return next((r for r in (*self.ranks, *self.serving) if r.rank == rank), None)
+
+    def say(self, now: float, reason: Reason | EventReason, message: str, rank: int | None = None, generation: int | None = None) -> Group:
+        generation = self.generation.number if generation is None else generation
+        event = GroupEvent(self.log.next_seq, now, str(reason), message, generation if generation >= 0 else None, rank)
+        log = self.log.with_event(event)
+        if WARNINGS.get(reason) is Affects.EVERY_RESUME and reason not in log.doubts:
+            log = replace(log, doubts=(*log.doubts, event.reason))
+        return replace(self, log=log)
+
+    def close(self, now: float, outcome: Outcome, reason: Reason, message: str) -> Group:
+        """Set the outcome. Remaining processes must still be stopped."""
+        group = replace(self.go(Stage.CLOSING, now), storage_wait=None)
+        return group.with_result(outcome=outcome, reason=reason, message=message)
+
+    def checked(self, now: float, url: str, problem: str | None) -> Group:
+        """Record the result of reading a checkpoint back; ``problem``: its damage."""
+        return self.with_stored(checks=(*self.stored.checks, CheckpointCheck(url, now, problem))[-KEPT_RECORDS:])
+
+    @property
+    def checkpoint_step(self) -> int | None:
+        """Step of the newest usable checkpoint that this attempt committed or bypassed."""
+        bad = self.stored.damaged | self.stored.barred
+        stored: list[CheckpointRecord | CheckpointFound | None] = [*self.stored.checkpoints, self.stored.bypassed]
+        return max((c.step for c in stored if c and c.url not in bad and not self.has_abandoned(c)), default=None)
+
+    @property
+    def is_rolling_back(self) -> bool:
+        """Whether the nodes' memory may still hold states that a rollback has abandoned."""
+        return any(not rollback.is_done for rollback in self.protection.rollbacks[-1:])
+
+    def has_abandoned(self, checkpoint: CheckpointRecord | CheckpointFound) -> bool:
+        is_marked = isinstance(checkpoint, CheckpointFound) and checkpoint.abandoned
+        return is_marked or self.protection.abandons(checkpoint.step, checkpoint.attempt, checkpoint.generation)
+
+    @property
+    def expects_steps(self) -> bool:
+        """Whether the ranks should report steps now. A job may have stages with and without snapshots."""
+        return self.progress.reports_steps and not any(r.has_stepped_down and r.generation == self.generation.number for r in self.ranks)
+
+    @property
+    def may_hold_state(self) -> bool:
+        """Whether the nodes' memory may hold snapshots that are worth a final checkpoint. During a rollback, they are not."""
+        return self.progress.reports_steps and self.generation.number >= self.spec.first_generation and not self.is_rolling_back
+
+    @property
+    def backing_off(self) -> bool:
+        """Whether all ranks have ended and the next start is delayed."""
+        stopped_at = self.recovery.stopped_at if self.recovery is not None else None
+        return self.stage == Stage.STOPPING and stopped_at is not None and stopped_at < (self.history.not_before or 0.0)
+
+    @property
+    def first(self) -> bool:
+        """Whether no generation of this attempt has trained yet."""
+        return self.started_at is None
+
+    @property
+    def storage_is_untried(self) -> bool:
+        """Whether the job has chosen its storage, and has never run with it. Only then is a refusal the job's own error."""
+        return self.spec.names_storage and self.first and self.spec.first_generation == 0
+
+    @property
+    def fetching(self) -> bool:
+        """Whether ranks start while their nodes still verify or fetch the state."""
+        return self.restore is not None and self.restore.pending and self.stage in (Stage.LAUNCHING, Stage.TRAINING)
+
+    @property
+    def stepping(self) -> bool:
+        """Whether every rank of this generation has reported a step, new or repeated."""
+        stepped = [r for r in self.ranks if r.generation == self.generation.number and r.step and not r.counted]
+        return len(stepped) == self.spec.world_size
+
+
+def new_group(spec: GroupSpec, now: float) -> Group:
+    """Return the initial state of a group."""
+    protection = spec.prior_protection or ProtectionState()
+    counted_best = max(spec.prior_counted_step or 0, protection.starts.highest_lost_step)
+    return Group(
+        spec,
+        Stage.PLACING,
+        now,
+        Generation(spec.first_generation - 1),
+        Roster(next_index=len(spec.nodes)),
+        Books(now, now, spec.first_generation - 1, spec.prior_best_step or counted_best),
+        protection=protection,
+        history=FailureHistory(spec.prior_failures),
+        progress=StepProgress(
+            best_step=spec.prior_best_step,
+            counted_step=spec.prior_counted_step,
+            reports_steps=spec.prior_best_step is not None,
+            longest_pause=spec.prior_longest_pause,
+        ),
+    )
+
+
+@dataclass(frozen=True)
+class Decision:
+    """``reason``: a stable token; ``look_again_at``: when to decide again even if nothing changes."""
+
+    group: Group
+    actions: tuple[Action, ...]
+    reason: str
+    look_again_at: float | None = None
+
+
+Turn = Decision | Group  # a decision, or the next state, which is handled at once

@@ -1,0 +1,199 @@
+"""PURE: the values that a ``Group`` is made of."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from keepstep.protocol.report import StepTimes
+from workers.contract.agent_messages import CheckpointFound
+from workers.contract.messages import (
+    CheckpointCheck,
+    CheckpointRecord,
+    Failure,
+    GroupEvent,
+    Incident,
+    Outcome,
+    ResumeResult,
+)
+from workers.contract.timesheet import Bucket
+from workers.policy.model.actions import RestartRank
+
+KEPT_EVENTS = 200
+
+
+@dataclass(frozen=True)
+class EndRequest:
+    """A request to end the group. ``save``: write the newest state to storage first."""
+
+    at: float
+    grace_s: float
+    save: bool = False
+    will_resume: bool = False  # the job is being suspended
+
+    def asked_again(self, grace_s: float, save: bool, will_resume: bool = False) -> EndRequest:
+        """Merge a later request. It can only shorten the grace period or drop the save, because requests may arrive out of order."""
+        return replace(self, grace_s=min(self.grace_s, grace_s), save=self.save and save, will_resume=self.will_resume and will_resume)
+
+
+@dataclass(frozen=True)
+class Recovery:
+    """The open incident and when its phases ended (Unix seconds)."""
+
+    incident: Incident
+    decided_at: float
+    stopped_at: float | None = None
+
+
+@dataclass(frozen=True)
+class StorageWait:
+    """See ``workers.policy.recovery.storage_wait``. Times are Unix seconds."""
+
+    since: float
+    problem: str
+    needs_writes: bool = False  # before the ranks restart
+    retry_at: float = 0.0  # of the final checkpoint
+
+
+@dataclass(frozen=True)
+class RankRestart:
+    """The open incident of a rank that restarts alone. Times are Unix seconds."""
+
+    order: RestartRank
+    incident: Incident
+    decided_at: float
+    not_before: float
+
+
+@dataclass(frozen=True)
+class Move:
+    """A planned change of the lineup. ``step``: ranks pause after it; None: they get SIGTERM.
+
+    ``save``: write a checkpoint first. A job that shrinks gives its nodes away before it knows that it can train without them."""
+
+    at: float
+    step: int | None
+    save: bool = False
+
+
+@dataclass(frozen=True)
+class Books:
+    """Where the time from ``opened_at`` to ``until`` went. See ``workers.policy.accounting``."""
+
+    opened_at: float
+    until: float
+    generation: int  # the newest one with settled work
+    best_step: int  # steps up to this one are repeated ones
+    step: int = 0  # the newest settled step of that generation
+    times: dict[int, StepTimes] = field(default_factory=dict)  # by rank, as of then
+    seconds: dict[Bucket, float] = field(default_factory=dict)
+    new_steps: int = 0
+    closed: bool = False
+    drill_s: float = 0.0  # see ``Timesheet``
+    later_step: tuple[int, int] = (-1, 0)  # (generation, newest settled step) of a ``LaterStage``
+
+
+@dataclass(frozen=True)
+class VerificationState:
+    """See ``workers.policy.integrity.verification`` and ``workers.policy.integrity.step_replay``."""
+
+    resumes: tuple[ResumeResult, ...] = ()
+    obstacle: str = ""  # why the newest resume repeats no step on purpose
+    differing_step: int | None = None  # the held step, after a resume has differed
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the newest resume waits for its verdict."""
+        return bool(self.resumes) and self.resumes[-1].verification is None
+
+
+@dataclass(frozen=True)
+class Generation:
+    """One start of all ranks. Each launch begins with a new one, which resets these fields."""
+
+    number: int  # ``spec.first_generation - 1`` before the first launch
+    training: bool = False  # it has made progress
+    move: Move | None = None
+    nonfinite: tuple[str, ...] = ()  # metrics that an event reported as NaN or infinite
+    stacks_asked_at: float | None = None  # when the stacks of silent ranks were requested
+    rank_restarts: tuple[RankRestart, ...] = ()
+
+
+@dataclass(frozen=True)
+class StepProgress:
+    """How far the job has trained, over all its generations and attempts."""
+
+    reports_steps: bool = False  # in any generation of the job, so later ones are expected to
+    best_step: int | None = None
+    # the optimizer's highest, if the script reports no steps; 0: a restart does not continue it
+    counted_step: int | None = None
+    # longest time between two steps that did not end in a hang, over all attempts, seconds
+    longest_pause: float = 0.0
+
+    @property
+    def reached_step(self) -> int | None:
+        """The best step that the script has reported, or else its optimizer's count."""
+        return self.best_step if self.reports_steps else self.counted_step or None
+
+
+@dataclass(frozen=True)
+class FailureHistory:
+    """The failures that count against budgets, their incidents, and the resulting backoff."""
+
+    failures: tuple[Failure, ...] = ()
+    incidents: tuple[Incident, ...] = ()
+    ranks_restarted: int = 0  # alone, in this attempt
+    not_before: float | None = None  # earliest next start, after an error or repeated failures
+
+
+@dataclass(frozen=True)
+class CheckpointInventory:
+    """What an attempt knows about the checkpoints in storage."""
+
+    checkpoints: tuple[CheckpointRecord, ...] = ()  # committed by this attempt, oldest first
+    checks: tuple[CheckpointCheck, ...] = ()  # results of reading checkpoints back, oldest first
+    excluded: tuple[CheckpointFound, ...] = ()  # damaged checkpoints that this attempt ignores
+    # the newest checkpoint, if this attempt has begun with its base instead
+    bypassed: CheckpointFound | None = None
+    pruned: tuple[str, ...] = ()  # urls that retention removed
+    # of the state from before a resume that differed; retention keeps its checkpoint
+    kept_step: int | None = None
+
+    @property
+    def damaged(self) -> frozenset[str]:
+        """URLs of checkpoints that were damaged when last read."""
+        newest = {c.url: c.problem for c in self.checks}
+        return frozenset(url for url, problem in newest.items() if problem is not None)
+
+    @property
+    def barred(self) -> frozenset[str]:
+        """URLs of ``excluded``."""
+        return frozenset(c.url for c in self.excluded)
+
+
+@dataclass(frozen=True)
+class EventLog:
+    """The newest events of an attempt, and the warnings that it has already given."""
+
+    events: tuple[GroupEvent, ...] = ()
+    next_seq: int = 1
+    doubts: tuple[str, ...] = ()  # reasons of this attempt's warnings about every resume
+    pauses: tuple[str, ...] = ()  # places whose long pauses were reported
+    nan_generation: int = -1  # the newest one that trains on after a warning about its weights
+    # (generation, step) up to which a rise of the loss was reported
+    last_rise: tuple[int, int] = (-1, 0)
+
+    def with_event(self, event: GroupEvent) -> EventLog:
+        events = (*self.events, event)[-KEPT_EVENTS:]
+        return replace(self, events=events, next_seq=self.next_seq + 1)
+
+
+@dataclass(frozen=True)
+class GroupResult:
+    """How the attempt ends. ``outcome`` is None until that is decided."""
+
+    outcome: Outcome | None = None
+    reason: str = ""
+    message: str = ""
+    unsaved: str | None = None  # why the final state is not in storage
+    ended_at: float | None = None
+    is_outdated: bool = False  # a newer state was lost, so the attempt ends

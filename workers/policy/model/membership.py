@@ -1,0 +1,92 @@
+"""PURE: a group's spares, leaving nodes and copy holder."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from workers.contract.messages import (
+    NodePlace,
+    Vacate,
+)
+
+
+@dataclass(frozen=True)
+class Spare:
+    """A node that does not train yet. ``warming_since``: None while it is ready."""
+
+    place: NodePlace
+    warming_since: float | None
+
+
+@dataclass(frozen=True)
+class CopyState:
+    """See ``workers.policy.snapshots.copy_holders``."""
+
+    bytes: int = 0  # that a holder needs; 0: the group wants none
+    granted: NodePlace | None = None  # as in the last grant
+    holder: NodePlace | None = None  # until it is retired
+    indexes: frozenset[int] = frozenset()  # of the newest holder, and of earlier ones that may not be released yet
+    has_step: bool = False  # when the holder last answered
+    is_usable: bool = False  # the job can promise that copy
+    must_go: bool = False  # the holder is withdrawn or has failed
+    is_urgent: bool = False  # its node is short of memory, or shuts down
+    failed: dict[str, float] = field(default_factory=dict)  # node id -> until when it should hold no copy
+    failures: int = 0  # of holders, without a long calm in between
+    failed_at: float = 0.0  # of the last one
+
+    @property
+    def last_index(self) -> int:
+        return max(self.indexes, default=-1)
+
+    @property
+    def wanted_bytes(self) -> int:
+        """0 makes the server withdraw a holder that has ended without a fault, so that it can name the next one."""
+        granted = self.granted
+        is_spent = self.holder is None and granted is not None and granted.index <= self.last_index and granted.node_id not in self.failed
+        return 0 if is_spent else self.bytes
+
+
+@dataclass(frozen=True)
+class Roster:
+    """The nodes of a group besides its lineup, and the facts that decide the next lineup.
+
+    See ``workers.policy.membership.active_nodes``.
+    """
+
+    next_index: int
+    spares: tuple[Spare, ...] = ()
+    leaving: tuple[NodePlace, ...] = ()  # they offer their snapshots until the lineup has its state
+    retired: tuple[NodePlace, ...] = ()  # their agents and reservations are being removed
+    lost: frozenset[int] = frozenset()  # indexes in the lineup; a node that is cut off may come back
+    draining: frozenset[int] = frozenset()  # indexes
+    sick: dict[int, str] = field(default_factory=dict)  # index of a draining node -> its fault
+    short_since: float | None = None  # since when the lineup has a lost or draining node
+    shunned: dict[str, float] = field(default_factory=dict)  # node id -> until when the job does not want it
+    elastic: bool = False  # the script allows another number of ranks
+    last_trained_size: int | None = None  # nodes in the last lineup that trained; None: the current one has trained
+    failed_sizes: frozenset[int] = frozenset()  # numbers of nodes with which the script failed
+    vacate: Vacate | None = None
+    refusal: str = ""  # why the group does not follow ``vacate``
+    unwanted: int | None = None  # index of a node that seems slow or keeps failing
+    copy: CopyState = field(default_factory=CopyState)
+
+    @property
+    def needs_copy(self) -> bool:
+        """Whether the copy holder hands over its state."""
+        return self.copy.holder in self.leaving
+
+    @property
+    def bystanders(self) -> tuple[NodePlace, ...]:
+        """The copy holder, while nothing may wait for it."""
+        holder = self.copy.holder
+        return () if holder is None or holder in (*self.leaving, *self.retired) else (holder,)
+
+    @property
+    def vacates(self) -> bool:
+        """Whether the group should save and end."""
+        return self.vacate is not None and self.vacate.whole and not self.refusal
+
+    @property
+    def untried(self) -> bool:
+        """Whether the lineup has changed and has not trained yet."""
+        return self.last_trained_size is not None

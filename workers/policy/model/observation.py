@@ -1,0 +1,131 @@
+"""PURE: what a coordinator observes before each decision, and questions about it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from keepstep.reasons import EventReason
+from workers.contract.agent_messages import AgentStatus, CheckpointFound, OutputsResult
+from workers.contract.messages import (
+    Grant,
+    LastStep,
+    RankReport,
+    RunEnded,
+)
+from workers.policy.model.checkpoint_actions import Result, Task
+from workers.policy.model.group import Group
+from workers.policy.model.group_state import EndRequest
+
+AGENT_LOST_S = 3.0  # an agent that does not respond for this long is gone
+AGENT_PAUSED_S = 15.0  # the same while Ray says that it is alive: its ranks keep training
+AGENT_RETURN_S = 45.0  # if no new agent runs by then, the node is lost
+
+
+@dataclass(frozen=True)
+class AgentSeen:
+    """What the coordinator knows about one agent. Ray reports ``died`` (its process ended), ``node_lost``, and ``alive`` for an agent that
+    does not respond. ``missing_since``: when it stopped responding; ``heard_at``: when the status arrived."""
+
+    index: int
+    status: AgentStatus | None
+    missing_since: float | None = None
+    died: bool = False
+    node_lost: bool = False
+    alive: bool = False
+    heard_at: float | None = None
+    ranks_ended_by: float | None = None  # if ``node_lost``: when its ranks have certainly ended
+    killed_for_memory: bool = False  # by Ray's memory monitor
+
+
+@dataclass(frozen=True)
+class Note:
+    """An event from a node. ``again``: it may have been recorded before."""
+
+    reason: EventReason
+    text: str
+    rank: int | None = None
+    again: bool = False
+    generation: int | None = None  # if it is about another one than the current
+
+
+@dataclass(frozen=True)
+class Shutdown:
+    """A node has got SIGTERM, and stops by ``deadline``. ``since``: when the coordinator heard of it. Both are on its clock."""
+
+    since: float
+    deadline: float
+    is_head: bool = False
+
+
+@dataclass(frozen=True)
+class Observation:
+    """All that a decision is based on. ``catalog``: checkpoints in storage, newest first; None: not read in this recovery yet."""
+
+    agents: tuple[AgentSeen, ...]  # of the lineup, in its order
+    catalog: tuple[CheckpointFound, ...] | None = None
+    catalog_problem: str | None = None
+    end: EndRequest | None = None
+    past_generation: int = -1  # newest generation of this attempt found in storage
+    after_rollbacks: tuple[int, int] = (0, 0)  # the first (attempt, generation) that no mark in storage abandons
+    refused: str | None = None  # why this attempt may not use the job's folder
+    run_ended: RunEnded | None = None  # the outcome, if an earlier attempt stored one
+    tasks: frozenset[Task] = frozenset()  # running checkpoint tasks
+    storage_hangs: bool = False  # an abandoned call to storage has not returned
+    fence: int = 0  # fencing token of the newest server
+    others: tuple[AgentSeen, ...] = ()  # agents of spares, leaving nodes and the copy holder
+    grant: Grant | None = None  # the newest one
+    released: frozenset[int] = frozenset()  # retired nodes of which nothing is left
+    outputs: OutputsResult | None = None
+    last_step: LastStep | None = None  # before this generation, if ``incidents.needs_last_step``
+    shutdowns: dict[str, Shutdown] = field(default_factory=dict)  # by node id
+    # since the last decision
+    results: tuple[Result, ...] = ()  # of checkpoint tasks
+    notes: tuple[Note, ...] = ()
+    lapse_s: float = 0.0  # time in which this process did not run; deadlines move by it
+
+
+def gone_agents(seen: Observation, now: float) -> list[AgentSeen]:
+    """Return agents whose process or node ended, or that have not responded for too long."""
+    return [a for a in seen.agents if a.died or a.node_lost or _silent(a, now)]
+
+
+def holders(group: Group, seen: Observation) -> tuple[AgentSeen, ...]:
+    """Return the agents whose memory can be used: those of the lineup and of leaving nodes."""
+    leaving = {place.index for place in group.roster.leaving}
+    return (*seen.agents, *(a for a in seen.others if a.index in leaving))
+
+
+def writers(group: Group, seen: Observation) -> tuple[AgentSeen, ...]:
+    """Return the agents that can write a final checkpoint: those of the lineup, or else the copy holder."""
+    return seen.agents or tuple(a for a in holders(group, seen) if a.index in group.roster.copy.indexes)
+
+
+def _silent(agent: AgentSeen, now: float) -> bool:
+    return agent.missing_since is not None and now - agent.missing_since >= (AGENT_PAUSED_S if agent.alive else AGENT_LOST_S)
+
+
+def all_stopped(seen: Observation) -> bool:
+    """Return whether no rank runs on any node."""
+    return all(a.status and a.status.stopped for a in seen.agents)
+
+
+def copying(seen: Observation) -> bool:
+    """Return whether a node that responds is copying the script's files or logs."""
+    return any(a.status and a.status.copying and a.missing_since is None and not a.node_lost for a in seen.agents)
+
+
+def storage_problem(group: Group, seen: Observation, *, needs_writes: bool) -> str | None:
+    """Return what the probe of a responding node has found."""
+    for status in (a.status for a in seen.agents if a.status and a.missing_since is None):
+        problem = status.storage.read_problem or (status.storage.write_problem if needs_writes else None)
+        if problem is not None:
+            return f"node {group.place(status.index).label} cannot use {group.spec.storage_url}: {problem}"
+    return None
+
+
+def ranks_of(group: Group, seen: Observation, serving: bool = False) -> tuple[RankReport, ...]:
+    """Return the reports of the current generation's training ranks, or of its ``serving`` ones, sorted by rank."""
+    found = [r for a in seen.agents if a.status for r in a.status.ranks if r.generation == group.generation.number and r.serves == serving]
+    if group.progress.reports_steps:  # updates before keepstep.start() are not steps
+        found = [r.uncounted() for r in found]
+    return tuple(sorted(found, key=lambda r: r.rank))

@@ -1,0 +1,89 @@
+"""PURE: protects the state of a job on one node while only its copy holder has it. See ``Group.depends_on_holder``.
+
+    no node comes in time, the holder must give way, or the replacement cannot fetch -> SAVING -> a new attempt starts from storage
+                                                            the holder cannot write: back to a replacement <-'
+
+The copy is saved before the group has an outcome, because only then can the job still get a node.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.reasons import EventReason, Reason
+from workers.policy.checkpoints.checkpointing import busy
+from workers.policy.checkpoints.final_checkpoint import save_last
+from workers.policy.membership.active_nodes import best_lineup
+from workers.policy.model.actions import StopRanks
+from workers.policy.model.group import REPEAT_S, Decision, Group, Stage, Turn
+from workers.policy.model.observation import Observation
+from workers.policy.shutdown import lose_group
+
+GRANT_S = 4.0  # for the server to grant a replacement
+REFETCH_S = 30.0  # between tries, while the replacement cannot fetch the copy and the holder cannot save it
+MOST_FAILED_WRITES = 6  # then the job gives up the copy; writes to storage that is away do not count
+
+
+def must_save_copy(group: Group, now: float) -> bool:
+    """Return whether the holder cannot wait for a replacement, and saving may work."""
+    roster = group.roster
+    is_hopeless = not roster.spares and now - (roster.short_since or now) > GRANT_S
+    must_give_way = roster.copy.is_urgent or (roster.copy.must_go and is_hopeless)
+    return roster.needs_copy and must_give_way and not _prefers_new_node(group, now)
+
+
+def save_copy(group: Group, seen: Observation, now: float) -> Turn:
+    """End the attempt once the holder has saved its copy. While it cannot, let a replacement fetch the copy instead."""
+    if not busy(seen):
+        if group.roster.lost and _prefers_new_node(group, now):
+            return group.go(Stage.REPLACING, now)
+        if not group.roster.lost and (problem := _find_transient_problem(group)):
+            return _fetch_again(group, now, problem)
+        if group.checkpointing.last_problem is not None and _find_transient_problem(group):
+            return _write_again(group, now)
+    last = save_last(group, seen, now)
+    if isinstance(last, tuple):
+        return Decision(group, last, "WritingFinalCheckpoint", now + REPEAT_S)
+    lost = lose_group(group, now, Reason.NODE_LOST, _explain_end(group, now)).group
+    return replace(lost, since=group.since)  # its time to save does not start over
+
+
+def _prefers_new_node(group: Group, now: float) -> bool:
+    """Return whether the holder cannot save its copy, but a node can take it."""
+    if group.checkpointing.last_problem is not None:
+        return bool(group.roster.spares)
+    return group.storage_wait is not None and best_lineup(group, now) is not None
+
+
+def _find_transient_problem(group: Group) -> str | None:
+    """Return why the holder cannot save its copy, unless it has failed too often."""
+    if group.checkpointing.last_tries >= MOST_FAILED_WRITES:
+        return None
+    return group.checkpointing.last_problem or (group.storage_wait.problem if group.storage_wait else None)
+
+
+def _fetch_again(group: Group, now: float, problem: str) -> Decision:
+    text = f"the holder cannot save the copy either, so the replacement will try to get it again: {problem}"
+    group = group.say(now, EventReason.STATE_UNUSABLE, text).go(Stage.STOPPING, now)
+    checkpointing = replace(group.checkpointing, last_problem=None)
+    group = replace(group, checkpointing=checkpointing, storage_wait=None)
+    group = group.with_history(not_before=now + REFETCH_S)
+    return Decision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)
+
+
+def _write_again(group: Group, now: float) -> Turn:
+    if now < group.checkpointing.retry_at:
+        return Decision(group, (), "WaitingForReplacement", now + REPEAT_S)
+    return replace(group, checkpointing=replace(group.checkpointing, last_problem=None))
+
+
+def _explain_end(group: Group, now: float) -> str:
+    if not group.roster.lost:
+        return "the replacement could not get the job's copy, so a new attempt starts from storage"
+    limit_s = group.spec.timeouts.replace_s
+    when = "yet"
+    if group.roster.copy.must_go:
+        when = "before the copy of its state had to give way"
+    elif now - (group.roster.short_since or now) > limit_s:
+        when = f"within timeouts.replace_s = {limit_s:g} s"
+    return f"the job has lost node {group.spec.nodes[0].label}, and no replacement was ready {when}, so it waits for a node"

@@ -1,0 +1,302 @@
+"""PURE: changes the nodes of a running group: replaces lost and draining ones, shrinks and grows. ``lineup`` chooses the nodes.
+
+    a node is lost ---------------------------------> REPLACING -> STOPPING -> LOCATING -> LAUNCHING
+    a better lineup is ready -> ranks pause -> STOPPING --^
+
+The lineup changes only while no rank can run on any of its nodes, including the lost ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from itertools import takewhile
+
+from keepstep.protocol.report import RankPhase
+from keepstep.reasons import EventReason, Reason
+from workers.contract.agent_messages import AgentStatus
+from workers.contract.group_spec import grace_period
+from workers.contract.health import RECORDED_MARK
+from workers.contract.messages import FailureClass, FollowUp, NodePlace, RankReport
+from workers.policy.checkpoints.checkpointing import busy
+from workers.policy.checkpoints.schedule import common_pin, step_ahead
+from workers.policy.diagnosis.incidents import amend, new_incident, put
+from workers.policy.diagnosis.verdict import Verdict
+from workers.policy.membership.active_nodes import Lineup, best_lineup, shun, sizes
+from workers.policy.membership.lost_nodes import FILES_LOST, losses
+from workers.policy.model.actions import Action, PauseRanks, StopRanks, TerminateRanks
+from workers.policy.model.causes import Cause
+from workers.policy.model.group import REPEAT_S, Decision, Group, Stage, Turn
+from workers.policy.model.group_state import Move, Recovery
+from workers.policy.model.observation import Observation
+from workers.policy.preemption import at_rung, lacks_snapshot_memory, refuse_early, started_small, too_few_nodes
+from workers.policy.recovery.budget import TABLE
+from workers.policy.recovery.last_copy import must_save_copy
+from workers.policy.recovery.on_failure import fail, lose_for, node_names, node_verdict, not_ready
+from workers.policy.shutdown import STOP_LIMIT_S, lose_group
+from workers.policy.snapshots.restore_plan import without_storage
+
+PAUSE_S = 30.0  # for a rank to take its snapshot and pause; after that, it has missed the request
+MONITOR_S = 30.0  # for a node's monitor to find the fault that ranks have hit
+CUT_OFF_S = 60.0  # for nodes with irreplaceable state to respond again; Ray usually gives up on them sooner
+FEW_STEPS = 2  # no job waits for these
+BY_THE_CODE = (FailureClass.USER, FailureClass.INTERNAL)
+BY_THE_SCRIPT = (*BY_THE_CODE, FailureClass.OUT_OF_MEMORY)
+
+
+# lost nodes
+
+
+def after_loss(group: Group, seen: Observation, now: float) -> Turn:
+    """Handle lost nodes between two generations: replace them, or end the attempt if it has nothing worth keeping."""
+    index = min(group.roster.lost)
+    verdict, evidence = node_verdict(group, seen, index, now), losses(group, seen, now)[index].evidence
+    if group.recovery is not None and _follows_from_loss(group, verdict):
+        facts = {"cause": verdict.cause.value, "kind": verdict.kind, "evidence": evidence, "hint": "", "action": FollowUp.REPLACE}
+        group = amend(group, **facts, at=min(verdict.at, group.recovery.incident.at), blamed_node=verdict.node, blamed_rank=None)
+    if group.first or len(group.roster.lost) == len(group.members) or _has_lost_all_snapshots(group):
+        return lose_for(group, now, verdict, verdict.node, Reason.NODE_LOST, f"{evidence}, so the job needs other nodes")
+    if group.recovery is None:
+        return fail(group, now, verdict)
+    if must_save_copy(group, now):
+        return _stop_waiting(group, now, f"{evidence}, and the node with the copy of its state cannot keep that")
+    return replace_nodes(group if group.stage is Stage.REPLACING else group.go(Stage.REPLACING, now), seen, now)
+
+
+def _stop_waiting(group: Group, now: float, why: str) -> Turn:
+    return group.go(Stage.SAVING, now) if group.depends_on_holder else lose_group(group, now, Reason.NODE_LOST, why)
+
+
+def _has_lost_all_snapshots(group: Group) -> bool:
+    """Several nodes rarely die together, so they will probably return. A new attempt then finds their snapshots, and spares have none."""
+    return group.may_hold_state and not group.roster.leaving and len(group.roster.lost) == len(group.spec.nodes) > 1
+
+
+def _follows_from_loss(group: Group, verdict: Verdict) -> bool:
+    """Return whether the open incident was the first sign of this loss. A node's ranks and agent often end before Ray misses the node."""
+    assert group.recovery is not None
+    incident = group.recovery.incident
+    related = incident.kind is FailureClass.UNKNOWN or incident.blamed_node in (None, verdict.node)
+    return related and incident.cause != verdict.cause and group.recovery.stopped_at is None
+
+
+def needs_new_lineup(group: Group, now: float) -> bool:
+    """Return whether stopped ranks should not simply restart on the same nodes."""
+    return not group.first and (best_lineup(group, now) != group.spec.nodes or _failed_on_sick_node(group, now))
+
+
+def _failed_on_sick_node(group: Group, now: float) -> bool:
+    """Return whether a sick node caused the failure. Restarting there would only use up the budget."""
+    if group.recovery is None or now - group.recovery.decided_at > group.spec.timeouts.replace_s:
+        return False
+    return any(p.index in group.roster.sick and p.node_id == group.recovery.incident.blamed_node for p in group.spec.nodes)
+
+
+def replace_nodes(group: Group, seen: Observation, now: float) -> Turn:
+    """Wait until no rank runs and enough nodes are ready, then change the lineup."""
+    lost = losses(group, seen, now)
+    if not lost and not needs_new_lineup(group, now):  # the node is back
+        if group.recovery is not None and not group.roster.untried:
+            group = amend(group, action=FollowUp.RESTART)
+        return group.go(Stage.STOPPING, now)
+    running = [a for a in seen.agents if not (lost[a.index].ranks_ended if a.index in lost else _has_stopped(group, a.status))]
+    waited_s, limit_s = now - group.since, group.spec.timeouts.replace_s
+    if running and waited_s > max(limit_s, STOP_LIMIT_S):
+        return lose_group(group, now, Reason.NODE_LOST, f"these nodes did not confirm the end of their ranks: {node_names(group, running)}")
+    if running:
+        return Decision(group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S)
+    if _needs_lost_nodes(group, seen):
+        return _await_lost_nodes(group, seen, now)
+    if changed := next((a.status.problem for a in seen.others if a.status and a.status.input_changed), None):
+        evidence = f"the replacement node cannot prepare the job: {changed}"
+        return not_ready(group, seen, now, Verdict(FailureClass.USER, Cause.CANNOT_PREPARE, None, evidence, "cannot_prepare", now))
+    lineup = best_lineup(group, now)
+    if lineup is not None and lineup != group.spec.nodes:
+        for place in group.spec.nodes:
+            group = shun(group, place, now) if place.index in lost and lost[place.index].shunned else group
+        # Not handled at once: the observation still shows the old lineup.
+        return Decision(_line_up(group, lineup, now).go(Stage.STOPPING, now), (), "LineupChanged", now)
+    enough_coming = len(group.spec.nodes) - len(lost) + len(group.roster.spares) >= sizes(group)[-1]
+    if lineup is None and waited_s > limit_s and not enough_coming:
+        text = f"no replacement was free within timeouts.replace_s = {limit_s:g} s, so the job frees its other nodes"
+        return _stop_waiting(group, now, text)
+    return Decision(group, (), "WaitingForReplacement", now + REPEAT_S)
+
+
+def _needs_lost_nodes(group: Group, seen: Observation) -> bool:
+    """Return whether the network may have cut off several nodes, without which the job would go back to a checkpoint."""
+    roster = group.roster
+    if len(roster.lost) < 2 or roster.lost <= roster.draining or roster.untried or not group.may_hold_state:
+        return False
+    others = tuple(agent for agent in seen.agents if agent.index not in roster.lost)
+    statuses = [agent.status for agent in others if agent.status]
+    newest = max((held.step for status in statuses for held in status.holdings), default=0)
+    unsaved = newest - (group.checkpoint_step or group.spec.committed_step)
+    is_cut = any(status.broken_links for status in statuses)
+    return is_cut and unsaved > FEW_STEPS and without_storage(group, replace(seen, agents=others)) is None
+
+
+def _await_lost_nodes(group: Group, seen: Observation, now: float) -> Decision:
+    """Wait for nodes that are still in the cluster. The others return with a new id, and only a new attempt finds their snapshots."""
+    lost = [agent for agent in seen.agents if agent.index in group.roster.lost]
+    if not all(agent.node_lost for agent in lost) and now - group.since < min(CUT_OFF_S, group.spec.timeouts.replace_s):
+        return Decision(group, (), "WaitingForNetwork", now + REPEAT_S)
+    text = f"the newest state is incomplete without these nodes, so a new attempt waits for them: {node_names(group, lost)}"
+    return lose_group(group, now, Reason.NODE_LOST, text)
+
+
+def _has_stopped(group: Group, status: AgentStatus | None) -> bool:
+    return status is not None and status.stopped and status.fenced >= group.generation.number
+
+
+def _line_up(group: Group, lineup: Lineup, now: float) -> Group:
+    roster, before = group.roster, group.spec.nodes
+    staying = set(before) & set(lineup)
+    out, new = [place for place in before if place not in staying], [place for place in lineup if place not in staying]
+    changes = "; ".join(f"{what}: {_names(places)}" for what, places in (("out", out), ("in", new)) if places)
+    if len(lineup) == len(before):
+        action, text = FollowUp.REPLACE, changes
+    else:
+        action, text = FollowUp.RESIZE, f"from {len(before)} to {len(lineup)} nodes; {changes}"
+    if group.recovery is not None:
+        incident = group.recovery.incident
+        faults = [fault for fault in _faults(group, out) if fault not in incident.message]  # the monitor may be slower than a rank's crash
+        group = amend(group, action=action, action_reason=text, hint="; ".join(filter(None, (incident.hint, *faults))))
+    if roster.lost and group.may_hold_state and "://" in group.spec.storage_url.removeprefix("file://"):
+        group = group.say(now, EventReason.WORK_SKIPPED, FILES_LOST)
+    with_state = [] if group.depends_on_holder else [place for place in out if place.index not in roster.lost]
+    group = group.with_roster(
+        spares=tuple(spare for spare in roster.spares if spare.place not in new),
+        leaving=(*roster.leaving, *with_state),
+        retired=(*roster.retired, *(place for place in out if place not in with_state)),
+        lost=frozenset(),
+        last_trained_size=roster.last_trained_size or len(before),
+    )
+    checkpointing = group.checkpointing.without_last_tries()  # of a copy holder that could not save
+    group = replace(group, spec=replace(group.spec, nodes=lineup), unfetched=(), checkpointing=checkpointing)
+    return group.say(now, EventReason.NODES_CHANGED, text)
+
+
+def _faults(group: Group, places: list[NodePlace]) -> list[str]:
+    sick = group.roster.sick
+    return [f"node {place.label} has a fault: {sick[place.index].rstrip('.')}" for place in places if place.index in sick]
+
+
+def _find_drill(group: Group, places: list[NodePlace]) -> str | None:
+    """Return the name of the drill if the faults of all these nodes are only played back."""
+    is_recorded = all(group.roster.sick.get(place.index, "").endswith(RECORDED_MARK) for place in places)
+    return "recorded_device" if is_recorded else None
+
+
+def _names(places: list[NodePlace]) -> str:
+    return ", ".join(place.label for place in places)
+
+
+def rank_failed(group: Group, now: float, verdict: Verdict) -> Decision:
+    """Handle a failed rank. Its script is not to blame on a sick node, or right after a resize. Then we don't use that size again."""
+    size = len(group.spec.nodes)
+    if verdict.kind in BY_THE_CODE and (blamed := group.report_of(verdict.rank)) and _seems_sick(group, blamed.place):
+        drill = verdict.drill or _find_drill(group, [blamed.place])
+        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=Cause.HARDWARE, advice="this node has a fault", drill=drill)
+    elif started_small(group) and verdict.kind in BY_THE_SCRIPT:
+        return too_few_nodes(group, now, f"its script failed: {verdict.evidence}")
+    elif group.roster.last_trained_size not in (None, size) and verdict.kind in BY_THE_SCRIPT:
+        group = group.with_roster(failed_sizes=group.roster.failed_sizes | {size})
+        evidence = f"the script cannot continue with a world size of {group.spec.world_size}: {verdict.evidence}"
+        verdict = replace(verdict, kind=FailureClass.INFRASTRUCTURE, cause=Cause.CANNOT_RESIZE, rank=None, evidence=evidence)
+    if verdict.cause == Cause.HARDWARE and (blamed := group.report_of(verdict.rank)) and _stays_broken(group, blamed.place, now):
+        text = f"node {blamed.place.label} keeps failing, so the job needs other nodes: {verdict.evidence}"
+        return lose_for(replace(group, recovery=None), now, verdict, blamed.node_id, Reason.CANNOT_START, text)
+    return fail(group, now, verdict)
+
+
+def _stays_broken(group: Group, place: NodePlace, now: float) -> bool:
+    """Return whether restarts have not helped, and no drain has come. A monitor misses some faults, and a check moves no job."""
+    newest = [(i.cause, i.blamed_node) for i in group.history.incidents[-1:]]
+    if place.index in group.roster.draining or newest != [(Cause.HARDWARE, place.node_id)]:
+        return False
+    step = group.progress.best_step if group.progress.reports_steps else group.progress.counted_step or None
+    before = list(takewhile(lambda failure: (failure.cause, failure.step) == (Cause.HARDWARE, step), reversed(group.history.failures)))
+    return bool(before) and (now - before[-1].at >= MONITOR_S or len(before) + 1 >= TABLE[FailureClass.INFRASTRUCTURE].same)
+
+
+def _seems_sick(group: Group, place: NodePlace) -> bool:
+    """Ranks restart on a broken GPU before the node's monitor reports it, and then fail with all kinds of errors."""
+    incident = group.recovery.incident if group.recovery else None
+    return place.index in group.roster.sick or (
+        incident is not None and (incident.cause, incident.blamed_node) == (Cause.HARDWARE, place.node_id)
+    )
+
+
+# planned moves
+
+
+def begin_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> tuple[Group, tuple[Action, ...]]:
+    """Ask training ranks to pause for a better lineup, or to vacate. Ranks without snapshots get SIGTERM, so that they can save."""
+    if group.generation.move is None:
+        group = refuse_early(group, seen, now) if group.roster.vacates else group
+        lineup = () if group.roster.vacates else _better_lineup(group, seen, now)
+        if lineup is None or busy(seen) or any(r.ended_at for r in ranks):
+            return group, ()
+        step = step_ahead(ranks) if _can_pause(ranks) else None
+        how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
+        why = "a node is being drained" if group.roster.short_since is not None else "more nodes are ready"
+        why = why if group.roster.vacate is None or group.roster.refusal else group.roster.vacate.why
+        move = Move(now, step, save=0 < len(lineup) < len(group.spec.nodes))
+        group = group.with_generation(move=move).say(now, EventReason.NODES_CHANGING, f"{why}, so {how}")
+    generation = group.generation
+    assert generation.move is not None
+    if generation.move.step is None:
+        return group, (TerminateRanks(generation.number),)
+    return group, (PauseRanks(generation.number, generation.move.step),)
+
+
+def _can_pause(ranks: Iterable[RankReport]) -> bool:
+    """Return whether all ranks can stop at one step, and continue from its snapshot."""
+    return all(rank.restored_at and not rank.has_stepped_down for rank in ranks)
+
+
+def _better_lineup(group: Group, seen: Observation, now: float) -> Lineup | None:
+    """Return a lineup that is worth a restart. Growing is not, if ranks may lack the memory for a snapshot."""
+    if group.roster.short_since is None and (not group.roster.spares or lacks_snapshot_memory(seen)):
+        return None
+    lineup = best_lineup(group, now)
+    is_trial = group.roster.short_since is None and len(lineup or ()) == len(group.spec.nodes)
+    if is_trial and (group.log.doubts or not _can_pause(group.ranks)):  # it would lose work, so it waits for the next failure
+        return None
+    return None if lineup == group.spec.nodes else lineup
+
+
+def finish_move(group: Group, seen: Observation, ranks: tuple[RankReport, ...], now: float) -> Turn | None:
+    """Stop the ranks once they have paused, or exited after SIGTERM. None: they are still training."""
+    move = group.generation.move  # None with paused ranks if the previous coordinator died before it saved its decision
+    if move is not None and move.step is None:
+        if any(r.ended_at is None for r in ranks) and now < move.at + grace_period(group.spec.timeouts.grace_s, ranks):
+            return Decision(group, (TerminateRanks(group.generation.number),), "GraceRunning", now + REPEAT_S)
+    elif not _have_paused(ranks, now):
+        return None
+    elif move is not None and move.save and (busy(seen) or common_pin([a.status for a in seen.agents if a.status], len(ranks))[0]):
+        return Decision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
+    if group.roster.vacates or at_rung(group):
+        return group.stop_training(Stage.SAVING, now)
+    group = _blame_sick_nodes(group, move.at if move is not None and move.step is None else now, now)
+    return group.stop_training(Stage.STOPPING, now)
+
+
+def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:
+    """Open an incident if the move leaves a sick node. It costs no restart budget, because no rank has failed."""
+    lineup = best_lineup(group, now) or ()
+    sick = [place for place in group.spec.nodes if place.index in group.roster.sick and place not in lineup]
+    if not sick:
+        return group
+    verdict = Verdict(FailureClass.INFRASTRUCTURE, Cause.SICK_NODE, None, "; ".join(_faults(group, sick)), "sick_node", stopped_at)
+    incident = replace(new_incident(group, verdict, sick[0].node_id, stopped_at), action=FollowUp.REPLACE, drill=_find_drill(group, sick))
+    return replace(put(group, incident), recovery=Recovery(incident, stopped_at)).say(now, EventReason.FAILURE, incident.message)
+
+
+def _have_paused(ranks: tuple[RankReport, ...], now: float) -> bool:
+    """Return whether no more ranks will pause. We wait for one that is still working on the step, for example in an evaluation."""
+    paused = [r.step or 0 for r in ranks if r.phase is RankPhase.PAUSED]
+    others = (r for r in ranks if r.phase is not RankPhase.PAUSED)
+    first = min(paused, default=None)
+    return first is not None and all((r.step or 0) >= first and now - (r.step_at or now) > PAUSE_S for r in others)

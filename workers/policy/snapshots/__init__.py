@@ -1,0 +1,1 @@
+"""PURE: which state the nodes' memory holds and can restore. Start with ``restore_plan``."""

@@ -1,0 +1,152 @@
+"""Gets a job's image onto the node. The first ``image.json`` in the job's folder decides which one, for all nodes and attempts."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from workers.preparation.container_engines import APPTAINER, Engine, digests_of, is_missing, with_registry
+from workers.preparation.context import CannotPrepare, Preparation, UnusableJob
+from workers.storage.folders import open_folder, read_small
+
+PIN = "image.json"
+SIF_HEADER_BYTES = 1 << 16  # it has a random id for each build, and the size and time of each part
+
+
+@dataclass(frozen=True)
+class Pin:
+    """``name``: as in the spec. ``id``: of its content. ``digests``: references by which a registry may have that content."""
+
+    name: str
+    id: str
+    digests: list[str]
+
+
+@dataclass(frozen=True)
+class Images:
+    """The images of one node. ``env``: for the engine. Methods raise CannotPrepare, OSError, errors of storage."""
+
+    preparation: Preparation
+    engine: Engine
+    env: Mapping[str, str]
+
+    def of_job(self, name: str) -> tuple[str, str]:
+        """Return what the engine calls the job's image, and the id of its content."""
+        spec = self.preparation.spec
+        if (pin := _stored(spec.storage_url)) is None:
+            parent_url = self.preparation.find_parent_url()
+            earlier = None if parent_url is None else _stored(parent_url)
+            pin = earlier if earlier is not None and earlier.name == name else self._newest(name)
+            open_folder(spec.storage_url).create(PIN, json.dumps(vars(pin)).encode())
+            pin = _stored(spec.storage_url)
+            assert pin is not None
+        self.preparation.log(f"the image is {(pin.digests or [pin.id])[0]}")
+        if self.engine.name == APPTAINER:
+            return self._file(pin), pin.id
+        found = self._local(pin)
+        return found, found
+
+    def _newest(self, name: str) -> Pin:
+        if name.startswith("/"):
+            return Pin(name, _file_id(name), [])
+        if self.engine.name == APPTAINER:
+            if "@" not in name:
+                raise UnusableJob(
+                    f"runtime.image: this node uses Apptainer, which cannot keep the tag {name} the same for the whole job; "
+                    "write NAME@sha256:DIGEST, or the path of a .sif file"
+                )
+            return Pin(name, name.partition("@")[2], [re.sub(r":[^/@]+@", "@", name)])  # it refuses a tag beside a digest
+        if "@" in name and (found := self._inspect(name, with_registry(name))):
+            return found
+        problem = self._pull(name)
+        if (found := self._inspect(name, name if problem else with_registry(name))) is None:
+            raise problem or CannotPrepare(f"runtime.image: {self.engine.name} lost {name} right after it pulled it")
+        if problem:
+            self.preparation.log(f"{name} was not pulled, so the job uses the node's own copy")
+        return found
+
+    def _local(self, pin: Pin) -> str:
+        """Return the id of the pinned image, and pull it if necessary."""
+        for reference in (pin.id, *pin.digests):
+            if found := self._inspect(pin.name, reference):
+                return found.id
+        problems = []
+        for reference in pin.digests:
+            if (problem := self._pull(reference)) is not None:
+                problems.append(problem)
+            elif found := self._inspect(pin.name, reference):
+                return found.id
+        raise next((problem for problem in problems if not isinstance(problem, UnusableJob)), None) or UnusableJob(
+            f"runtime.image: the job started with {pin.name} as {pin.id[:19]}, which neither this node nor a registry has. "
+            f"Push that image, or delete {PIN} in the job's folder and retry the job"
+        )
+
+    def _inspect(self, name: str, reference: str) -> Pin | None:
+        code, output = self._run("image", "inspect", "--format", "{{.Id}} {{json .RepoDigests}}", reference, quiet=True)
+        if code != 0:
+            if re.search(r"(?i)no such image|image not known", output):
+                return None
+            raise CannotPrepare(f"runtime.image: {self.engine.name} does not work on this node: {_last_words(code, output)}")
+        content, digests = output.splitlines()[-1].split(" ", 1)
+        return Pin(name, f"sha256:{content.removeprefix('sha256:')}", digests_of(name, json.loads(digests) or []))
+
+    def _pull(self, reference: str, *target: str) -> CannotPrepare | None:
+        """Return the error, if any. ``target``: Apptainer's file."""
+        if reference.startswith("localhost/"):  # Podman's name for images that have no registry
+            return UnusableJob(f"runtime.image: this node has no image {reference}; build it on all nodes, or push it to a registry")
+        self.preparation.begin("pulling its image")
+        code, output = self._run("pull", *target, f"{'docker://' if target else ''}{with_registry(reference)}")
+        if code == 0:
+            return None
+        words = _last_words(code, output)
+        if is_missing(words):
+            return UnusableJob(f"runtime.image: cannot pull {reference}: {words}. Check the name, and that the nodes are logged in")
+        return CannotPrepare(f"runtime.image: cannot pull {reference}: {words}")
+
+    def _file(self, pin: Pin) -> str:
+        if pin.name.startswith("/"):
+            if _file_id(pin.name) != pin.id:
+                raise UnusableJob(
+                    f"runtime.image: {pin.name} is not the file with which the job started. "
+                    f"Put that file back, or delete {PIN} in the job's folder and retry the job"
+                )
+            return pin.name
+
+        def pull(folder: Path) -> None:
+            problem: CannotPrepare | None = UnusableJob(f"runtime.image: no registry has {pin.name}; push it to one")
+            for reference in pin.digests:
+                if (problem := self._pull(reference, "--disable-cache", str(folder / "image.sif"))) is None:
+                    return
+            assert problem is not None
+            raise problem
+
+        return str(self.preparation.keep(self.preparation.entry(f"sif-{pin.id[-32:]}", "its image", pull)) / "image.sif")
+
+    def _run(self, *arguments: str, quiet: bool = False) -> tuple[int, str]:
+        return self.preparation.run([self.engine.program, *arguments], self.preparation.tmp, self.env, quiet=quiet)
+
+
+def _last_words(code: int, output: str) -> str:
+    return output.strip().rpartition("\n")[2][-1000:] or f"exit code {code}"
+
+
+def _stored(storage_url: str) -> Pin | None:
+    try:
+        with contextlib.suppress(FileNotFoundError):
+            return Pin(**json.loads(read_small(open_folder(storage_url), PIN)))
+    except (TypeError, ValueError) as error:
+        raise UnusableJob(f"cannot read {storage_url}/{PIN}: {error}; delete it to choose the image again") from error
+    return None
+
+
+def _file_id(path: str) -> str:
+    try:
+        with open(path, "rb") as file:
+            return f"sif:{hashlib.sha256(file.read(SIF_HEADER_BYTES)).hexdigest()}"
+    except (FileNotFoundError, IsADirectoryError, PermissionError) as error:
+        raise UnusableJob(f"runtime.image: cannot read {path} on this node: {error.strerror}; name a file that all nodes see") from error

@@ -1,0 +1,103 @@
+"""Make a rank's working directory: unpack the code bundle in the job's folder, and check that it does not hide the ``keepstep`` package.
+
+The directory appears completely or not at all: we unpack beside it, then rename. Other nodes and later attempts reuse it, with everything
+that the script has written there.
+"""
+
+from __future__ import annotations
+
+import os
+import uuid
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from workers.files.script_files import UNPACKED
+from workers.files.tree import locate, walk
+from workers.preparation.bundle import unpack
+from workers.preparation.context import CannotPrepare, UnusableJob
+from workers.storage.folders import LocalFolder, local_path
+from workers.storage.refusal import explain_refusal
+from workers.system.descriptors import path_of
+from workers.system.private_files import explain_planted, make_private, make_storage_folder
+from workers.system.processes import USERS_TMP
+from workers.system.unix_users import own
+
+PLACEHOLDERS = (".gitkeep", ".gitignore", ".keep")  # they only make git keep a folder
+
+
+class StorageRefused(CannotPrepare):
+    """The job may not create its folder. One node cannot tell a wrong path from its own broken mount."""
+
+
+def home_of(storage_url: str, job_id: str) -> Path:
+    """Return the job's own folder. If its storage is an object store, that is a folder for temporary files."""
+    return local_path(storage_url) or own(USERS_TMP) / job_id
+
+
+def prepare(storage_url: str, job_id: str, bundle_url: str | None, outputs: Iterable[str] = ()) -> Path:
+    """Create or find the working directory. ``outputs``: their paths. Raises CannotPrepare, UnusableJob."""
+    home = home_of(storage_url, job_id)
+    work = home / "work"
+    try:
+        if local_path(storage_url) is None:
+            make_private(home.parent)
+        _make_home(home, storage_url)
+        if planted := explain_planted(home):
+            raise UnusableJob(f"{planted}; choose another storage")
+        folder = LocalFolder(home)
+        if folder.stat("work") is None:
+            _unpack_work(folder, bundle_url, outputs)
+        with folder.entered() as handle:
+            (path_of(handle) / "saved").mkdir(exist_ok=True)
+    except OSError as error:
+        raise CannotPrepare(f"cannot create the working directory {work}: {error}") from error
+    for name in ("keepstep", "keepstep.py"):
+        if (work / name).exists():
+            raise UnusableJob(f"the bundle holds {name!r}, which would hide the package that scripts import; rename it")
+    return work
+
+
+def _unpack_work(home: LocalFolder, bundle_url: str | None, outputs: Iterable[str]) -> None:
+    name = f".work.{uuid.uuid4().hex}"
+    new = home.child(name)
+    with home.entered() as handle:
+        os.mkdir(name, dir_fd=handle)
+    try:
+        with new.entered() as handle:
+            unpack(bundle_url, path_of(handle))
+        _clear_outputs(new, outputs)
+        home.open(UNPACKED, "ab").close()
+        home.rename(name, "work")
+    except OSError:
+        if home.stat("work") is None:  # another node may have been faster
+            raise
+    finally:
+        new.remove_all()
+
+
+def _make_home(home: Path, storage_url: str) -> None:
+    try:
+        make_storage_folder(home)
+    except OSError as error:
+        if local_path(storage_url) is not None and (refusal := explain_refusal(storage_url, error)):
+            raise StorageRefused(refusal) from error
+        raise
+
+
+def _clear_outputs(code: LocalFolder, outputs: Iterable[str]) -> None:
+    """Make sure that no file of the code can pass for a result."""
+    for path in [path for top in outputs for path, _ in walk(code, top)]:
+        if os.path.basename(path) not in PLACEHOLDERS:
+            raise UnusableJob(f"outputs: the job's code already has {path}, which would pass for a result; list it in .keepstepignore")
+        folder, name = locate(code, path)
+        folder.remove(name)
+
+
+def saved_folder(work: Path) -> Path:
+    """Return KEEPSTEP_CHECKPOINT_DIR, where scripts keep the files that they save themselves."""
+    return work.parent / "saved"
+
+
+def missing(work: Path, names: Sequence[str]) -> tuple[str, ...]:
+    """Return the files that do not exist or cannot be checked. Relative names start at ``work``."""
+    return tuple(name for name in names if not os.path.exists(work / name))

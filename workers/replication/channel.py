@@ -1,0 +1,124 @@
+"""A connection between two agents of a job. It blocks, so use it in a thread; the bytes of state then move without the GIL.
+
+After the ``handshake``, the caller sends requests one after the other. A message is a typed value as JSON, and raw bytes may follow it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import struct
+from collections.abc import Callable, Iterator
+from functools import cache
+from typing import Any, TypeVar
+
+from pydantic import TypeAdapter, ValidationError
+
+from keepstep.protocol.peer_address import InboxAddress
+from keepstep.snapshot.writing.handshake import AGENT_GREETING, open_connection
+from keepstep.state.tree import StateError
+
+SILENCE_S = 30.0  # the other end counts as gone after this long without a byte
+LARGEST_MESSAGE = 1 << 24
+_LENGTHS = struct.Struct("<HI")  # of the name and the body
+_REFUSAL = "!"
+
+T = TypeVar("T")
+
+
+class Channel:
+    """Every method raises ConnectionError if the other end is gone, silent or speaks nonsense. Then close the channel."""
+
+    def __init__(self, connection: socket.socket, silence_s: float = SILENCE_S) -> None:
+        self._socket = connection
+        connection.setblocking(True)  # with Python's timeouts, MSG_WAITALL would not wait
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+            connection.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", *divmod(round(silence_s * 1e6), 10**6)))
+
+    @classmethod
+    def open(cls, address: InboxAddress, silence_s: float = SILENCE_S) -> Channel:
+        """Connect to the agent at ``address``."""
+        with _broken():
+            return cls(open_connection(address.host, address.port, address.token, AGENT_GREETING, silence_s), silence_s)
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def interrupt(self) -> None:
+        """Make the calls of other threads fail now."""
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
+    def send(self, message: Any) -> None:
+        """Send a dataclass."""
+        self._send(type(message).__name__, _adapter(type(message)).dump_json(message))
+
+    def refuse(self, why: str) -> None:
+        """Make the other end's ``receive`` raise StateError."""
+        self._send(_REFUSAL, why.encode(errors="replace"))
+
+    def _send(self, name: str, body: bytes) -> None:
+        self.send_bytes(_LENGTHS.pack(len(name), len(body)) + name.encode() + body)
+
+    def receive(self, *kinds: type[T]) -> T:
+        """Return the next message, which must be one of the dataclasses ``kinds``. Raises StateError if the other end refused."""
+        name_length, length = _LENGTHS.unpack(self.receive_bytes(_LENGTHS.size))
+        if length > LARGEST_MESSAGE:
+            raise ConnectionError(f"a message has {length} bytes, but the limit is {LARGEST_MESSAGE}")
+        name, body = self.receive_bytes(name_length).decode(errors="replace"), self.receive_bytes(length)
+        if name == _REFUSAL:
+            raise StateError(body.decode(errors="replace"))
+        with contextlib.suppress(KeyError, ValidationError):
+            message: T = _adapter({kind.__name__: kind for kind in kinds}[name]).validate_json(body)
+            return message
+        raise ConnectionError(f"the message {name[:40]!r} is unexpected or invalid")
+
+    def send_bytes(self, data: bytes | memoryview) -> None:
+        with _broken():
+            self._socket.sendall(data, socket.MSG_NOSIGNAL)
+
+    def send_file(self, file: int, start: int, size: int) -> None:
+        """Send bytes of an open file, without copying them through this process."""
+        end = start + size
+        with _broken():
+            while start < end:
+                if not (count := os.sendfile(self._socket.fileno(), file, start, end - start)):
+                    raise ConnectionError("the file was truncated while it was sent")
+                start += count
+
+    def await_close(self) -> bool:
+        """Wait without a limit. Return True if the other end closes in good order, and False if it sends a byte."""
+        with _broken():
+            while True:
+                with contextlib.suppress(BlockingIOError):
+                    return not self._socket.recv(1)
+
+    def receive_bytes(self, size: int) -> bytes:
+        data = bytearray(size)
+        self.receive_into(memoryview(data))
+        return bytes(data)
+
+    def receive_into(self, target: memoryview) -> None:
+        """Fill ``target``."""
+        with _broken():
+            while target:
+                if not (count := self._socket.recv_into(target, 0, socket.MSG_WAITALL)):
+                    raise ConnectionError("the other node closed the connection")
+                target = target[count:]
+
+
+@contextlib.contextmanager
+def _broken() -> Iterator[None]:
+    try:
+        yield
+    except ConnectionError:
+        raise
+    except (BlockingIOError, TimeoutError) as error:
+        raise ConnectionError("the other node does not respond") from error
+    except OSError as error:
+        raise ConnectionError(str(error)) from error
+
+
+_adapter: Callable[[Any], TypeAdapter[Any]] = cache(TypeAdapter)

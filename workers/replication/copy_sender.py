@@ -1,0 +1,217 @@
+"""Sends the newest snapshots of a job on one node to its copy holder, in a thread. No rank waits for it.
+
+A rank must not overwrite a snapshot while it is sent. If rounds run, they keep it as the safe step for that long. Without rounds, a small
+one is first copied aside, and a large one has the two intervals in which a slot lives. The holder's checksums decide in each case.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from keepstep.protocol.node_files import NodeFiles, read_rank_file
+from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.verification import read_sketches
+from keepstep.snapshot.formats.slots import PACKED_HEADER, Header, Part, headers, parse_header
+from keepstep.state.tree import StateError
+from workers.replication.channel import Channel
+from workers.replication.copy_store import Held, Offer, Sketches
+from workers.replication.rounds import Rounds, Seat
+from workers.replication.sources import Address, MemorySource, Read, extents
+from workers.system.background import start_thread
+from workers.system.descriptors import closing
+
+LONG_STEP_S = 1.0  # each step of this length is copied
+SHARE = 0.1  # of the time in which shorter steps are being sent
+SKIPPING_SHARE = 0.25  # of the time in which ranks with long steps may skip snapshots for a slow transfer
+SILENCE_S = 5.0
+SLOWEST_BYTES_PER_S, LONGEST_S = 50e6, 100.0  # of a transfer; the rounds wait no longer
+LAG_S = 10.0  # by which a first transfer may fall behind the pace that it needs
+ASIDE_BYTES = 32 << 20  # of all ranks
+PIECE_BYTES = 8 << 20  # between two looks at the slot and the clock
+TRIES = 5  # in a row, before the holder counts as failed
+OVERTAKEN = "the ranks overwrite their snapshots before these are sent. Raise checkpoint.snapshot_every_steps, or use a faster network"
+
+
+class Overtaken(StateError):
+    """A rank has begun to overwrite the snapshot."""
+
+
+def choose_pause(sent_s: float, step_s: float) -> float:
+    """Return the seconds of rest after a transfer that took ``sent_s``. Within two steps, it makes no rank skip a snapshot."""
+    if step_s >= LONG_STEP_S:
+        return max(0.0, sent_s - 2 * step_s) * (1 / SKIPPING_SHARE - 1)
+    return max(2 * LONG_STEP_S, sent_s * (1 / SHARE - 1))
+
+
+@dataclass(frozen=True)
+class _Snapshot:
+    file: int
+    header: Header
+
+    def require_unchanged(self) -> None:
+        now = parse_header(os.pread(self.file, PACKED_HEADER, 0))
+        if now is None or not now.complete or now.sequence != self.header.sequence:
+            raise Overtaken(OVERTAKEN)
+
+
+class CopySender:
+    """Lasts for one generation and one holder. ``step``: the newest that the holder has confirmed. ``problem``: why it has given up.
+
+    Its owner keeps ``step_s``, the duration of a step, up to date. The thread calls ``progress`` for the newest finished step, and
+    ``overtaken`` if only rounds can help."""
+
+    def __init__(
+        self,
+        shm: Path,
+        seat: Seat,
+        holder: InboxAddress,
+        rounds: Callable[[], Rounds | None],
+        progress: Callable[[], int],
+        overtaken: Callable[[], object],
+    ) -> None:
+        self._shm, self._seat, self._holder, self._rounds, self._progress = shm, seat, holder, rounds, progress
+        self.step, self.step_s = 0, 0.0
+        self.problem: str | None = None
+        self._overtaken = overtaken
+        self._failures = 0
+        self._durations = deque([0.0], maxlen=3)  # of the newest transfers
+        self._awaits_sketches = False  # of the step after ``step``
+        self._ended = threading.Event()
+        self._channel: Channel | None = None
+        start_thread(self._run)
+
+    def end(self) -> None:
+        self._ended.set()
+        if channel := self._channel:
+            channel.interrupt()
+
+    def _run(self) -> None:
+        due_at = 0.0
+        while self.problem is None and not self._ended.wait(self._choose_sleep(due_at)):
+            begun = time.monotonic()
+            try:
+                if begun >= due_at and self._find_newest() > self.step:
+                    self._send_newest()
+                    self._failures = 0
+                    due_at = time.monotonic() + self._note_duration(begun)
+                elif self._awaits_sketches and self._progress() > self.step:
+                    self._send_late_sketches()
+            except Exception as error:  # the job can write anything into its slots
+                self._count_failure(error)
+                due_at = time.monotonic() + max(LONG_STEP_S, self._note_duration(begun))
+
+    def _note_duration(self, begun: float) -> float:
+        """Return the next pause. The fastest of three transfers decides, because a holder needs new pages for its first two."""
+        self._durations.append(time.monotonic() - begun)
+        return choose_pause(min(self._durations), self.step_s)
+
+    def _choose_sleep(self, due_at: float) -> float:
+        """Small snapshots ring no bell, so we look a few times in each step."""
+        look_s = min(1.0, max(0.1, self.step_s / 16))
+        return look_s if self._awaits_sketches else max(look_s, due_at - time.monotonic())
+
+    def _count_failure(self, error: Exception) -> None:
+        self._failures += 1
+        if isinstance(error, Overtaken) and self._failures > 1:
+            self._overtaken()
+        if self._failures >= TRIES:
+            self.problem = str(error) or type(error).__name__
+
+    def _find_newest(self) -> int:
+        """Return the newest step that all ranks have, or 0. A restart has the network and the cores to itself."""
+        if self._progress() <= max(self._seat.restored, self.step):
+            return 0
+        common = set.intersection(*({h.step for *_, h in headers(self._shm, [rank]) if h.complete} for rank in self._seat.ranks))
+        if (rounds := self._rounds()) and (call := rounds.call):
+            common &= {call.verdict.agreed}
+        return max(common, default=0)
+
+    @contextlib.contextmanager
+    def _connect(self) -> Iterator[Channel]:
+        with contextlib.closing(Channel.open(self._holder, SILENCE_S)) as channel:
+            self._channel = channel
+            if self._ended.is_set():
+                channel.interrupt()
+            yield channel
+
+    def _send_newest(self) -> None:
+        with self._connect() as channel, contextlib.ExitStack() as stack:  # connect first, so that a frozen holder delays no round
+            rounds = self._rounds()
+            held = stack.enter_context(rounds.holding()) if rounds else 0
+            step = held or self._find_newest()
+            snapshots = [self._open(stack, step, rank) for rank in self._seat.ranks]
+            if not held and sum(snapshot.header.end for snapshot in snapshots) <= ASIDE_BYTES:
+                snapshots = [_copy_aside(stack, snapshot) for snapshot in snapshots]
+            has_sketches = self._send_sketches(channel, step)
+            channel.send(Offer(self._seat.generation, self._seat.restored, tuple(snapshot.header for snapshot in snapshots)))
+            self.step = _answer_reads(channel, snapshots, is_first=not self.step).step
+            self._awaits_sketches = not has_sketches
+
+    def _open(self, stack: contextlib.ExitStack, step: int, rank: int) -> _Snapshot:
+        try:
+            return _Snapshot(*stack.enter_context(MemorySource(self._shm).opened(Address(step, self._seat.world_size, rank, Part.SHARED))))
+        except StateError as error:
+            raise Overtaken(OVERTAKEN) from error
+
+    def _send_late_sketches(self) -> None:
+        self._awaits_sketches = False
+        with self._connect() as channel:
+            self._send_sketches(channel, self.step)
+
+    def _send_sketches(self, channel: Channel, step: int) -> bool:
+        """Send those that begin or end at ``step``. Return whether each rank had one that begins there."""
+        is_complete = True
+        for rank in self._seat.ranks:
+            sketches, stages = read_sketches(self._shm, rank), b""
+            with contextlib.suppress(OSError):
+                stages = read_rank_file(NodeFiles(self._shm).stages(rank))
+            packed = [sketch.pack() for base, sketch in sketches.items() if step in (base, sketch.header.step)]
+            channel.send(Sketches(rank, len(stages), tuple(map(len, packed))))
+            channel.send_bytes(b"".join((stages, *packed)))
+            is_complete &= step in sketches
+        return is_complete
+
+
+def _copy_aside(stack: contextlib.ExitStack, snapshot: _Snapshot) -> _Snapshot:
+    file = stack.enter_context(closing(os.memfd_create("keepstep-copy")))
+    os.sendfile(file, snapshot.file, 0, snapshot.header.end)
+    snapshot.require_unchanged()
+    return _Snapshot(file, snapshot.header)
+
+
+def _answer_reads(channel: Channel, snapshots: Sequence[_Snapshot], is_first: bool) -> Held:
+    """Give up early on a first transfer that cannot finish in time, because ranks skip snapshots for it. Raises StateError, OSError."""
+    total = sum(snapshot.header.end for snapshot in snapshots)
+    limit_s = min(LONGEST_S, SILENCE_S + total / SLOWEST_BYTES_PER_S)
+    begun, sent = time.monotonic(), 0
+    while isinstance(request := _receive_request(channel, snapshots), Read):
+        snapshot = snapshots[request.address.rank]
+        for start, size in extents(snapshot.header, request.address.part, request.start, request.size):
+            for at in range(start, start + size, PIECE_BYTES):
+                snapshot.require_unchanged()
+                spent_s = time.monotonic() - begun
+                if spent_s > limit_s or (is_first and spent_s > LAG_S + limit_s * sent / total):
+                    raise StateError(f"sending one step takes more than {limit_s:.0f} s. Check the network between the nodes")
+                count = min(PIECE_BYTES, start + size - at)
+                channel.send_file(snapshot.file, at, count)
+                sent += count
+    return request
+
+
+def _receive_request(channel: Channel, snapshots: Sequence[_Snapshot]) -> Read | Held:
+    kinds: tuple[type[Any], ...] = (Read, Held)
+    try:
+        request: Read | Held = channel.receive(*kinds)
+    except StateError:
+        for snapshot in snapshots:  # the usual reason for a wrong checksum
+            snapshot.require_unchanged()
+        raise
+    return request

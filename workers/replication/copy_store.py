@@ -1,0 +1,205 @@
+"""The copy holder's side of a transfer. ``workers.replication.copy_sender`` is the other one.
+
+    sender: Offer -> holder: Read, and the sender answers with the bytes, as often as needed -> holder: Held
+
+A step arrives in a folder of its own, which gets its name among the ``copies`` once all ranks are verified. It reuses the files of the
+older of two steps. So the newer one stays whole, and blocks that have not changed are not sent.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import shutil
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from keepstep.protocol.node_files import MAX_FILE_BYTES, NodeFiles, write_whole
+from keepstep.protocol.verification import RANK_SLOTS, parse_sketch, read_sketches, write_sketch
+from keepstep.snapshot.formats.slots import Header, copy_path, read_header, slot_path
+from keepstep.state.tree import StateError
+from keepstep.system.free_memory import MARGIN, free_bytes
+from workers.replication.channel import Channel
+from workers.replication.copies import copies
+from workers.replication.fetcher import Fetcher, Wanted
+from workers.replication.peer_server import Port
+from workers.replication.sources import Address, Fill, Read
+
+
+@dataclass(frozen=True)
+class Offer:
+    """The snapshots of one step, by rank. ``restored``: the step from which ``generation`` began; 0: not from memory."""
+
+    generation: int
+    restored: int
+    headers: tuple[Header, ...]
+
+
+@dataclass(frozen=True)
+class Held:
+    step: int
+
+
+@dataclass(frozen=True)
+class Sketches:
+    """What a rank's resume needs to be verified. The bytes follow: its file about stages, then each sketch. There is no answer."""
+
+    rank: int
+    stages_size: int
+    sizes: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class _Sender:
+    """The ``Source`` behind an offer. Its channel cannot be opened again, so no error is worth a retry."""
+
+    offer: Offer
+    channel: Channel
+
+    def header(self, address: Address) -> Header:
+        return self.offer.headers[address.rank]
+
+    @contextlib.contextmanager
+    def read(self, address: Address, start: int, size: int) -> Iterator[Fill]:
+        try:
+            self.channel.send(Read(address, start, size))
+            yield self.channel.receive_into
+        except ConnectionError as error:
+            raise StateError(str(error)) from error
+
+
+class CopyStore:
+    """``shortage``: why it has given way. Its threads call ``make_folder`` before they write, and ``changed`` after urgent news.
+
+    ``step_bytes``: the most that one step may take. The job writes the headers of an offer, and often no cgroup limits a holder."""
+
+    def __init__(self, shm: Path, make_folder: Callable[[], None], changed: Callable[[], object], step_bytes: float = math.inf) -> None:
+        self._shm, self._files, self._make_folder, self._changed = shm, NodeFiles(shm), make_folder, changed
+        self._step_bytes = step_bytes
+        self._writing = threading.Lock()
+        self._channel: Channel | None = None  # of the newest offer
+        self._is_sealed = False
+        self.shortage: str | None = None
+
+    def serve(self, port: Port) -> None:
+        port.handle(Offer, self._answer_offer)
+        port.handle(Sketches, self._keep_sketches)
+
+    def list_steps(self) -> list[int]:
+        """Return the steps of which it has all ranks, oldest first."""
+        counts = Counter((copy.step, copy.world_size) for copy in copies(self._shm) if copy.whole)
+        return [step for (step, world_size), count in counts.items() if count == world_size]
+
+    def seal(self) -> None:
+        """Take no more offers, and keep the whole steps. The older one goes if the job could not restore beside it. It blocks."""
+        self._is_sealed = True
+        with self._taking_over(None), contextlib.suppress(OSError):
+            shutil.rmtree(self._files.arriving_copy(), ignore_errors=True)
+            if free_bytes(self._shm) < self._count_bytes() * MARGIN:
+                self._keep_only(self.list_steps()[-1:])
+
+    def give_way(self, why: str) -> None:
+        """Free all but the newest step, which may be the last good state. Only the coordinator knows that. It blocks."""
+        self.shortage = why
+        with self._taking_over(None):
+            if not self._is_sealed:
+                self._keep_only(self.list_steps()[-1:])
+        self._changed()
+
+    def _taking_over(self, channel: Channel | None) -> threading.Lock:
+        """Interrupt the transfer in progress, and return the lock that it holds."""
+        before, self._channel = self._channel, channel
+        if before is not None and before is not channel:
+            before.interrupt()
+        return self._writing
+
+    def _answer_offer(self, offer: Offer, channel: Channel) -> None:
+        with self._taking_over(channel):
+            if self._is_sealed:
+                raise StateError("the holder is handing its copy over")
+            try:
+                step = self._take(offer, channel)
+            except OSError as error:
+                raise StateError(str(error)) from error
+        channel.send(Held(step))
+
+    def _take(self, offer: Offer, channel: Channel) -> int:
+        """Return the newest step that it has afterward."""
+        self._make_folder()
+        step, arriving = offer.headers[0].step, self._files.arriving_copy()
+        kept = [held for held in self.list_steps() if not self._is_discarded(held, offer)][-1:]
+        self._require_room(offer, kept)
+        if kept and kept[0] >= step:
+            return kept[0]
+        self._recycle(kept)
+        self._shrink_files(offer)
+        fetcher, sources = Fetcher(self._shm), [_Sender(offer, channel)]
+        for rank in range(len(offer.headers)):
+            fetcher.overwrite(slot_path(arriving, rank, 0), Wanted(step, len(offer.headers), rank, sources, sources))
+        arriving.rename(self._files.copies(step))
+        if not kept:
+            self._changed()
+        return step
+
+    def _is_discarded(self, step: int, offer: Offer) -> bool:
+        header = read_header(copy_path(self._shm, 0, step))
+        return header is None or (header.generation < offer.generation and step > offer.restored)
+
+    def _require_room(self, offer: Offer, kept: list[int]) -> None:
+        """Count both steps before the first is written. ``kept`` stays in any case, because the sender may die right now."""
+        size = sum(header.end for header in offer.headers)
+        more = 2 * size - self._count_bytes()
+        if size > self._step_bytes:
+            self.shortage = f"one step takes {size / 2**20:,.0f} MiB, more than the job's memory. Raise resources.memory_gb"
+        if self.shortage is None and more > 0 and more * MARGIN > free_bytes(self._shm):
+            self.shortage = f"it has no room for {more / 2**20:,.0f} MiB more in shared memory"
+        if self.shortage is not None:
+            self._keep_only(kept)
+            self._changed()
+            raise StateError(self.shortage)
+
+    def _count_bytes(self) -> int:
+        return sum(file.stat().st_size for folder in self._list_folders([]) for file in folder.iterdir())
+
+    def _list_folders(self, except_steps: list[int]) -> list[Path]:
+        """The folder of an interrupted transfer is among them."""
+        return sorted(set(self._shm.glob(self._files.copies("*").name)).difference(map(self._files.copies, except_steps)))
+
+    def _recycle(self, kept: list[int]) -> None:
+        """Give one of the other folders to the arriving step, and remove the rest."""
+        folders = self._list_folders(kept)
+        for folder in folders[1:]:
+            shutil.rmtree(folder)
+        if folders:
+            folders[0].rename(self._files.arriving_copy())
+
+    def _shrink_files(self, offer: Offer) -> None:
+        """Otherwise each rank's file would keep its largest size, and together they could exceed the limit."""
+        for rank, header in enumerate(offer.headers):
+            path = slot_path(self._files.arriving_copy(), rank, 0)
+            if path.exists() and path.stat().st_size > header.end:
+                os.truncate(path, header.end)
+
+    def _keep_only(self, steps: list[int]) -> None:
+        for folder in self._list_folders(steps):
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def _keep_sketches(self, message: Sketches, channel: Channel) -> None:
+        sizes = (message.stages_size, *message.sizes)
+        if len(message.sizes) > RANK_SLOTS or not all(0 <= size <= MAX_FILE_BYTES for size in sizes):
+            raise ConnectionError("the sketches are too large")
+        stages, *packed = map(channel.receive_bytes, sizes)
+        new = {sketch.header.base_step: sketch for sketch in map(parse_sketch, packed) if sketch}
+        with self._writing, contextlib.suppress(OSError):  # the copy is valid without them
+            if self._is_sealed:
+                return
+            self._make_folder()
+            write_whole(self._files.stages(message.rank), stages)
+            sketches = (read_sketches(self._shm, message.rank) | new).values()
+            ordered = sorted(sketches, key=lambda sketch: (sketch.header.generation, sketch.header.base_step))
+            for slot, sketch in enumerate(ordered[-RANK_SLOTS:]):
+                write_sketch(self._shm, message.rank, slot, sketch)

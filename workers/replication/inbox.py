@@ -1,0 +1,70 @@
+"""Receive the own state of the previous node's ranks after each of their snapshots. ``keepstep.snapshot.writing.neighbor`` sends it.
+
+We keep the newest messages in this process, and turn them into copies when ranks stop. They are verified when they are used.
+Each also has a backup in shared memory, for the attempt that follows if this process is killed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections import defaultdict, deque
+from pathlib import Path
+
+from keepstep.protocol.node_files import NodeFiles, read_rank_file
+from keepstep.snapshot.formats.slots import PACKED_HEADER, SLOTS, Header, parse_header
+from keepstep.snapshot.writing.neighbor import MAX_BYTES
+from workers.system.descriptors import closing
+from workers.system.private_files import is_own_folder, remove_own
+
+
+class Inbox:
+    def __init__(self, shm: Path | None = None) -> None:
+        self._shm = shm
+        self._received: dict[int, deque[tuple[Header, bytes]]] = defaultdict(lambda: deque(maxlen=SLOTS))  # by rank
+        self._arrived_at: dict[int, float] = {}
+
+    def newest(self, rank: int, generation: int) -> tuple[int, float]:
+        """Return the newest step that ``rank`` has sent in ``generation``, and the monotonic time of its arrival. Both are 0 if none."""
+        header = messages[-1][0] if (messages := self._received.get(rank)) else None
+        return (header.step, self._arrived_at[rank]) if header and header.generation == generation else (0, 0.0)
+
+    def take(self, generation: int) -> list[tuple[Header, bytes]]:
+        """Empty the inbox. Return (header, own arrays and description) of the newest snapshots of ``generation``."""
+        found = [message for messages in self._received.values() for message in messages if message[0].generation == generation]
+        self._received.clear()
+        for path in _list_backups(self._shm) if self._shm else ():
+            remove_own(path)
+        return found
+
+    async def receive(self, reader: asyncio.StreamReader) -> None:
+        """Read the stream of one rank to its end. Raises EOFError, OSError."""
+        while (header := parse_header(await reader.readexactly(PACKED_HEADER))) and header.sound and header.own_bytes <= MAX_BYTES:
+            data = await reader.readexactly(header.own_bytes)
+            self._received[header.rank].append((header, data))
+            self._arrived_at[header.rank] = time.monotonic()
+            if self._shm is not None and is_own_folder(self._shm.parent):  # after a cleaning, another user may hold its name
+                _write_backup(self._shm, header, data)
+
+
+def read_backups(shm: Path, generation: int) -> list[tuple[Header, bytes]]:
+    """Like ``Inbox.take``, for an agent that has ended."""
+    found = []
+    for path in _list_backups(shm):
+        with contextlib.suppress(OSError):
+            message = read_rank_file(path, PACKED_HEADER + MAX_BYTES)
+            if (header := parse_header(message)) and header.sound and header.generation == generation:
+                found.append((header, message[PACKED_HEADER : PACKED_HEADER + header.own_bytes]))
+    return found
+
+
+def _list_backups(shm: Path) -> list[Path]:
+    return list(shm.glob(NodeFiles(shm).inbox("*", "*").name))
+
+
+def _write_backup(shm: Path, header: Header, data: bytes) -> None:
+    path, flags = NodeFiles(shm).inbox(header.rank, header.sequence % SLOTS), os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
+    with contextlib.suppress(OSError), closing(os.open(path, flags, 0o600)) as file:
+        os.pwritev(file, [header.pack(), data], 0)

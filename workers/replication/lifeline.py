@@ -1,0 +1,54 @@
+"""A silent connection from a training node's agent to its copy holder. It shows when that agent's process has ended, and its ranks with it.
+
+The agent sends a byte before it closes the connection. So only its kernel closes it in good order without one. A reset proves nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from keepstep.protocol.peer_address import InboxAddress
+from workers.contract.agent_messages import AgentEnd
+from workers.replication.channel import Channel
+from workers.replication.peer_server import Port
+from workers.system.background import start_thread
+
+
+@dataclass(frozen=True)
+class Lifeline:
+    incarnation: str
+
+
+def open_lifeline(holder: InboxAddress, incarnation: str) -> threading.Event:
+    """Connect in the background. Set the returned event to take leave."""
+    ended = threading.Event()
+
+    def hold() -> None:
+        with contextlib.suppress(ConnectionError), contextlib.closing(Channel.open(holder)) as channel:
+            channel.send(Lifeline(incarnation))
+            ended.wait()
+            channel.send_bytes(b".")
+
+    start_thread(hold)
+    return ended
+
+
+class LifelineWatch:
+    """The holder's end. A thread calls ``changed`` when an agent has ended."""
+
+    def __init__(self, port: Port, changed: Callable[[], object]) -> None:
+        self._changed = changed
+        self._ended: tuple[str, float] | None = None
+        port.handle(Lifeline, self._watch)
+
+    def find_end(self) -> AgentEnd | None:
+        return AgentEnd(ended[0], time.monotonic() - ended[1]) if (ended := self._ended) else None
+
+    def _watch(self, lifeline: Lifeline, channel: Channel) -> None:
+        if channel.await_close():
+            self._ended = lifeline.incarnation, time.monotonic()
+            self._changed()

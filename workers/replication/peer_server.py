@@ -1,0 +1,120 @@
+"""The one port on which an agent listens for the job's other nodes: for their ranks' streams, their agents' requests, and link probes.
+
+A caller gets a thread only after it has proved that it belongs to the job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import secrets
+import socket
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
+
+from keepstep.protocol.peer_address import InboxAddress, family_of
+from keepstep.snapshot.writing.handshake import CALLER_ROLES, LISTENER_ROLE, NONCE, PROOF, RANK_GREETING, TOKEN_DIGITS, sign_nonces
+from keepstep.state.tree import StateError
+from workers.replication.channel import Channel
+from workers.system.background import in_thread
+
+TOKEN_S = 10.0  # for a new connection to prove itself
+MAX_STRANGERS = 256  # connections that have not done so yet; the oldest one gives way
+BACKLOG = 4096  # the kernel answers the neighbors' probes even while this process is stalled
+ACCEPT_PAUSE_S = 0.1  # after an error such as too many open files
+
+T = TypeVar("T")
+
+
+class Port:
+    """Listens on a free port of ``host``. ``stream`` reads what a rank sends. Raises OSError."""
+
+    def __init__(self, host: str, stream: Callable[[asyncio.StreamReader], Awaitable[None]]) -> None:
+        self._listener = socket.create_server((host, 0), family=family_of(host), backlog=BACKLOG)
+        self._listener.setblocking(False)
+        self.address = InboxAddress(host, self._listener.getsockname()[1], secrets.token_hex(TOKEN_DIGITS // 2))
+        self._stream = stream
+        self._handlers: dict[type[Any], Callable[[Any, Channel], None]] = {}
+        self._callers: set[asyncio.Task[None]] = set()
+        self._strangers: dict[socket.socket, None] = {}  # oldest first
+
+    def handle(self, kind: type[T], handler: Callable[[T, Channel], None]) -> None:
+        """Answer the requests of a dataclass ``kind``, in a thread. Until it has sent anything, a handler may raise StateError."""
+        self._handlers[kind] = handler
+
+    async def serve(self) -> None:
+        """Accept callers until cancelled."""
+        try:
+            while True:
+                try:
+                    connection, _ = await asyncio.get_running_loop().sock_accept(self._listener)
+                except OSError:
+                    await asyncio.sleep(ACCEPT_PAUSE_S)
+                    continue
+                self._callers.add(task := asyncio.create_task(self._serve_one(connection)))
+                task.add_done_callback(self._callers.discard)
+                await asyncio.sleep(0)  # accepting does not yield while callers wait
+        finally:
+            self._listener.close()
+            for task in self._callers:
+                task.cancel()
+
+    async def _serve_one(self, connection: socket.socket) -> None:
+        with connection, contextlib.suppress(EOFError, OSError):
+            if await self._is_rank(connection):
+                reader, writer = await asyncio.open_connection(sock=connection.dup())
+                with contextlib.closing(writer):
+                    await self._stream(reader)
+                return
+            channel = Channel(connection.dup())  # the thread closes it, because it may outlive this task
+            try:
+                await in_thread(self._answer, channel)
+            finally:
+                with contextlib.suppress(OSError):
+                    connection.shutdown(socket.SHUT_RDWR)
+
+    async def _is_rank(self, connection: socket.socket) -> bool:
+        """Return whether the caller is a rank or an agent. Raises OSError if it is neither."""
+        if len(self._strangers) >= MAX_STRANGERS:
+            del self._strangers[oldest := next(iter(self._strangers))]
+            with contextlib.suppress(OSError):
+                oldest.shutdown(socket.SHUT_RDWR)
+        self._strangers[connection] = None
+        try:
+            async with asyncio.timeout(TOKEN_S):
+                return await _challenge_caller(connection, self.address.token) == RANK_GREETING
+        finally:
+            self._strangers.pop(connection, None)
+
+    def _answer(self, channel: Channel) -> None:
+        with contextlib.closing(channel), contextlib.suppress(ConnectionError, StateError):
+            while True:
+                request = channel.receive(*self._handlers)
+                try:
+                    self._handlers[type(request)](request, channel)
+                except StateError as error:
+                    channel.refuse(str(error))
+
+
+async def _challenge_caller(connection: socket.socket, token: str) -> bytes:
+    """Do the listener's half of the handshake, and return the caller's greeting. Raises EOFError, OSError."""
+    greeting = await _read(connection, len(RANK_GREETING))
+    if greeting in CALLER_ROLES:
+        ours = secrets.token_bytes(NONCE)
+        nonces = await _read(connection, NONCE) + ours
+        await asyncio.get_running_loop().sock_sendall(connection, ours + sign_nonces(token, LISTENER_ROLE, nonces))
+        if hmac.compare_digest(await _read(connection, PROOF), sign_nonces(token, CALLER_ROLES[greeting], nonces)):
+            return greeting
+    elif hmac.compare_digest(greeting + await _read(connection, len(token) - len(greeting)), token.encode()):
+        return RANK_GREETING  # a rank of release 0.2. Refusing it would not hide the token again
+    raise PermissionError("the caller does not belong to this job")
+
+
+async def _read(connection: socket.socket, size: int) -> bytes:
+    data = b""
+    while len(data) < size:
+        if not (more := await asyncio.get_running_loop().sock_recv(connection, size - len(data))):
+            raise EOFError
+        data += more
+    return data

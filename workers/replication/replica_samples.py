@@ -1,0 +1,55 @@
+"""Digests what the sketches have sampled of each rank's replica. So ordinary snapshots can be compared, at no cost to training."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from keepstep.protocol.replicas import EARLY_STEPS, ArrayDigests, Occasion, RankDigests, ReplicaDigest, digest_bytes, group_ranks
+from keepstep.protocol.sanitizing import sanitize
+from keepstep.protocol.verification import read_sketches
+from keepstep.snapshot.formats.slots import SLOTS, copy_path, map_slot, read_header, slot_path, view_of
+from keepstep.state.tree import StateError
+from keepstep.verification.sketch import split_sample
+
+MAX_ROWS = 256  # of a sample
+
+
+class ReplicaSamples:
+    """``arrays``: by (rank, step). Create it while no rank runs."""
+
+    def __init__(self, shm: Path, ranks: Iterable[int]) -> None:
+        self.arrays: dict[tuple[int, int], ArrayDigests] = {}
+        found = []
+        for rank in ranks:
+            with contextlib.suppress(OSError, StateError, ValueError, TypeError, RecursionError):  # a job may write anything
+                for (generation, step), arrays in dict(_digest_samples(shm, rank)).items():
+                    self.arrays[rank, step] = arrays
+                    value, paths = (digest_bytes(json.dumps(each).encode()) for each in (arrays, list(arrays)))
+                    occasion = Occasion.FIRST_STEPS if step <= EARLY_STEPS[0] else Occasion.TRAINING
+                    found.append((ReplicaDigest(generation, step, value, occasion, fingerprinted=paths), rank))
+        self.digests: RankDigests = group_ranks(found)
+
+
+def _digest_samples(shm: Path, rank: int) -> Iterator[tuple[tuple[int, int], ArrayDigests]]:
+    """Yield (generation, step) of snapshots, each with the sampled arrays that it stores once for all ranks."""
+    for sketch in read_sketches(shm, rank).values():
+        rest, header = sketch.body, sketch.header
+        for step in (header.base_step, header.step):
+            rows, rest = split_sample(rest)
+            description = _describe_shared(shm, rank, header.generation, step)
+            shared = (row for row in rows[:MAX_ROWS] if json.dumps(f"shared/{row[0]}").encode() in description)  # parsing is too slow
+            if arrays := {path: digest_bytes(values) for path, *_, values in shared}:
+                yield (header.generation, step), sanitize(ArrayDigests, arrays, "the sketch")[0]
+
+
+def _describe_shared(shm: Path, rank: int, generation: int, step: int) -> bytes:
+    """Return the JSON that lists a snapshot's shared arrays. Empty if the snapshot is missing or the job has one rank."""
+    for path in (*(slot_path(shm, rank, slot) for slot in range(SLOTS)), copy_path(shm, rank, step)):
+        header = read_header(path)
+        if header and header.complete and header.world_size > 1 and (header.generation, header.step) == (generation, step):
+            with map_slot(path, header) as data:
+                return bytes(view_of(header, data).shared.text)
+    return b""

@@ -1,0 +1,155 @@
+"""PURE: the rules of the rounds in which the agents of a job settle its safe step.
+``keepstep.snapshot.writing.slot_rule`` has those of a rank.
+
+The root sends a ``Call`` down the tree, and gets one ``Answer`` for all nodes. So it decides only while every node is alive.
+
+    collect: wait until each rank has a pending step    -> no step in common: raise ``next``, and collect again
+    protect: wait until each node has parity of it      -> the step is safe; if it is damaged, collect again
+
+If parity keeps failing or takes too long, steps become safe without it for a while. A lost rank then stays cheap, and a lost node does not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from keepstep.protocol.round_files import Verdict
+from keepstep.snapshot.formats.slots import Header
+from keepstep.snapshot.writing.slot_rule import pending
+
+FAN_OUT = 32
+TRIES = 3  # to protect one step; a node that answers all of them did not fail the first one by dying
+PATIENCE_S = 120.0  # for the parity of one step
+RETRY_S, RETRY_MAX_S = 60.0, 3600.0  # without parity, before the next try; it doubles
+MAX_MISSES = 16.0
+FORGIVEN = 0.25  # misses, by each round that succeeds
+
+
+def parent_of(position: int) -> int:
+    """Positions count in the lineup. The first node is the root, and has no parent."""
+    return (position - 1) // FAN_OUT
+
+
+def children_of(position: int, nodes: int) -> range:
+    return range(position * FAN_OUT + 1, min(nodes, (position + 1) * FAN_OUT + 1))
+
+
+@dataclass(frozen=True)
+class Call:
+    """What the root wants. A node acts on the one with the highest ``number``, and may get it many times."""
+
+    generation: int
+    number: int
+    verdict: Verdict
+    attempt: int = 0  # to protect ``verdict.agreed``, from 1; 0: collect
+    protected: int = 0  # ``verdict.safe`` if it has parity, else 0
+
+    @property
+    def parity_steps(self) -> frozenset[int]:
+        """The steps whose parity a node must keep."""
+        return frozenset({self.verdict.safe, self.verdict.agreed})
+
+
+@dataclass(frozen=True)
+class Answer:
+    """Of a node, or of all nodes below one."""
+
+    waiting: bool = False  # ask again
+    steps: frozenset[int] | None = None  # that all ranks have and hold; None: there are no training ranks
+    progress: int = 0  # the newest step that any rank has finished
+    problem: str | None = None  # why there is no parity
+    damaged: bool = False  # a snapshot is, which says nothing about the next step
+
+
+def oldest_usable(before: Verdict | None, verdict: Verdict, progress: int) -> int:
+    """Return the oldest pending step that a node may report. ``progress``: of its ranks, just after it gave them ``verdict``.
+
+    Under the verdict ``before``, a rank may just have decided to overwrite an older one, which was not its pending step then."""
+    return progress if before and before.first_pending < verdict.first_pending else 0
+
+
+def collected(ranks: Iterable[Sequence[Header]], verdict: Verdict, oldest: int) -> Answer:
+    """Return a node's answer while the root collects. ``ranks``: the headers of each rank's slots."""
+    answers = []
+    for headers in ranks:
+        restored = {h.step for h in headers if h.complete and h.large and h.step == verdict.next == verdict.safe}
+        steps = restored | {step for step in (pending(headers, verdict),) if step}
+        answers.append(Answer(not steps, frozenset(step for step in steps if step >= oldest)))
+    return merged(answers)
+
+
+def merged(answers: Sequence[Answer]) -> Answer:
+    steps = [answer.steps for answer in answers if answer.steps is not None]
+    return Answer(
+        any(answer.waiting for answer in answers),
+        frozenset.intersection(*steps) if steps else None,
+        max((answer.progress for answer in answers), default=0),
+        next((answer.problem for answer in answers if answer.problem), None),
+        any(answer.damaged for answer in answers),
+    )
+
+
+@dataclass(frozen=True)
+class Root:
+    """Times are monotonic seconds."""
+
+    call: Call
+    since: float = 0.0  # when it began to protect the agreed step
+    misses: float = 0.0  # recent rounds without a common step
+    problem: str | None = None  # why steps become safe without parity
+    pause_s: float = 0.0
+    retry_at: float = 0.0
+
+    @classmethod
+    def first(cls, generation: int, restored: int) -> Root:
+        """The first round may pick the restored step itself, because a new node lacks its parity."""
+        return cls(Call(generation, 1, Verdict(restored, restored, max(1, restored))))
+
+
+def decide(root: Root, answer: Answer, now: float) -> Root:
+    """Return the state after all nodes have answered ``root.call``."""
+    call, verdict = root.call, root.call.verdict
+    if call.attempt:
+        return _protecting(root, answer, now)
+    if answer.waiting:
+        return root
+    if answer.steps:
+        root = _calling(replace(root, since=now), verdict=replace(verdict, agreed=max(answer.steps)), attempt=1)
+        return root if now >= root.retry_at else _safe(root, answer, protected=False)
+    if verdict.next == verdict.safe:  # some node lacks the restored step
+        return _calling(root, verdict=replace(verdict, next=verdict.safe + 1))
+    root = replace(root, misses=min(MAX_MISSES, root.misses + 1))
+    return _calling(root, verdict=replace(verdict, next=_ahead(root, answer)))
+
+
+def _protecting(root: Root, answer: Answer, now: float) -> Root:
+    if not answer.waiting and answer.problem is None:
+        return _safe(replace(root, problem=None, pause_s=0.0), answer, protected=True)
+    if answer.waiting and now - root.since <= PATIENCE_S:
+        return root
+    if not answer.waiting and root.call.attempt < TRIES:
+        return _calling(root, attempt=root.call.attempt + 1)
+    problem = answer.problem or f"the parity of one step took more than {PATIENCE_S:.0f} s. Check the network between the nodes"
+    verdict = root.call.verdict
+    if answer.damaged and root.problem is None and verdict.agreed > verdict.safe:  # only once: a bad slot would freeze the safe step
+        return _calling(replace(root, problem=problem), verdict=Verdict(verdict.safe, verdict.safe, _ahead(root, answer)), attempt=0)
+    pause_s = 0.0 if answer.damaged else min(RETRY_MAX_S, max(RETRY_S, 2 * root.pause_s))
+    return _safe(replace(root, problem=problem, pause_s=pause_s, retry_at=now + pause_s), answer, protected=False)
+
+
+def _safe(root: Root, answer: Answer, protected: bool) -> Root:
+    step, is_restored = root.call.verdict.agreed, root.call.verdict.agreed == root.call.verdict.safe
+    root = replace(root, misses=max(0.0, root.misses - FORGIVEN))
+    verdict = Verdict(step, step, step + 1 if is_restored else _ahead(root, answer))
+    return _calling(root, verdict=verdict, attempt=0, protected=step if protected else 0)
+
+
+def _ahead(root: Root, answer: Answer) -> int:
+    """Return a step that no rank finishes before it sees the verdict. The margin doubles with each miss after the first."""
+    return max(answer.progress, root.call.verdict.next, root.call.verdict.agreed) + 1 + int(2**root.misses / 4)
+
+
+def _calling(root: Root, **changes: Any) -> Root:
+    return replace(root, call=replace(root.call, number=root.call.number + 1, **changes))

@@ -1,0 +1,81 @@
+"""The sketches in a node's memory: list those that a restart can use, and hand them to the node that takes over a rank."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from keepstep.protocol.node_files import MAX_FILE_BYTES, NodeFiles, read_rank_json
+from keepstep.protocol.peer_address import InboxAddress
+from keepstep.protocol.verification import DELIVERED_SLOT, SketchHeader, parse_sketch, read_sketches, write_sketch
+from keepstep.snapshot.formats.slots import Part
+from keepstep.state.tree import StateError
+from workers.replication.channel import Channel
+from workers.replication.peer_server import Port
+from workers.replication.sources import Address, MemorySource
+
+SILENCE_S = 2.0  # a restart goes on without the sketch
+
+
+@dataclass(frozen=True)
+class ReadSketch:
+    """The answer is ``SketchFound``, then the bytes."""
+
+    rank: int
+    base_step: int
+
+
+@dataclass(frozen=True)
+class SketchFound:
+    size: int
+
+
+@dataclass(frozen=True)
+class _StageBoundary:
+    """The part of a rank's ``Handover`` that says at which step its newest stage began or ended."""
+
+    step: int
+    stopped_from: int | None = None
+
+
+def list_sketches(shm: Path, ranks: Iterable[int]) -> tuple[SketchHeader, ...]:
+    """Return the headers of the usable sketches. Of those that differ only in their step's duration, return one."""
+    headers = (header for rank in ranks for header in _usable_headers(shm, rank))
+    return tuple({(h.base_step, h.step, h.world_size, h.last_verification): h for h in headers}.values())
+
+
+def _usable_headers(shm: Path, rank: int) -> Iterator[SketchHeader]:
+    """Leave out sketches whose snapshot is gone, and those of a stage that has ended: the script may not enter it again."""
+    try:
+        stage = read_rank_json(NodeFiles(shm).stages(rank), _StageBoundary)
+        boundary = stage.step if stage.stopped_from is None else stage.stopped_from  # a stopped stage continues
+    except (OSError, ValueError):
+        boundary = 0
+    for step, sketch in read_sketches(shm, rank).items():
+        with contextlib.suppress(StateError, OSError):
+            snapshot = MemorySource(shm).header(Address(step, sketch.header.world_size, rank, Part.OWN))
+            if step >= boundary and snapshot.generation == sketch.header.generation:
+                yield sketch.header
+
+
+def serve_sketches(port: Port, shm: Path) -> None:
+    def answer(request: ReadSketch, channel: Channel) -> None:
+        sketch = read_sketches(shm, request.rank).get(request.base_step)
+        data = sketch.pack() if sketch else b""
+        channel.send(SketchFound(len(data)))
+        channel.send_bytes(data)
+
+    port.handle(ReadSketch, answer)
+
+
+def fetch_sketch(shm: Path, request: ReadSketch, peers: Iterable[InboxAddress]) -> None:
+    """Deliver a sketch from the first peer that has it, if any does. It blocks."""
+    for peer in peers:
+        with contextlib.suppress(OSError, StateError), contextlib.closing(Channel.open(peer, SILENCE_S)) as channel:
+            channel.send(request)
+            size = channel.receive(SketchFound).size
+            if 0 < size <= MAX_FILE_BYTES and (sketch := parse_sketch(channel.receive_bytes(size))):
+                write_sketch(shm, request.rank, DELIVERED_SLOT, sketch)
+                return

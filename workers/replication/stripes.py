@@ -1,0 +1,90 @@
+"""Stripes of a rank's own arrays: how they are cut, sent and combined.
+
+With n stripes, block b of the image is in stripe b % n, in row b // n. So weights that change spread over all stripes, in the same rows on
+all ranks. Blocks that are short or missing count as filled with zeros.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from keepstep.snapshot.formats.blocks import BLOCK, SUM
+from keepstep.snapshot.formats.slots import Header, Part
+from workers.replication.channel import Channel
+from workers.replication.peer_server import Port
+from workers.replication.sources import Address, Found, MemorySource, extents
+
+NICENESS = 5  # a third of a rank's share of a full CPU; with less, a thread that holds the GIL would stall its agent
+
+
+@dataclass(frozen=True)
+class Stripe:
+    """Stripe ``number`` of ``count`` of the own arrays in the snapshot with ``header``."""
+
+    header: Header
+    number: int
+    count: int
+
+    @property
+    def address(self) -> Address:
+        return Address(self.header.step, self.header.world_size, self.header.rank, Part.OWN)
+
+    @property
+    def rows(self) -> int:
+        return len(range(self.start(0), self.header.own_arrays, self.count * BLOCK))
+
+    def start(self, row: int) -> int:
+        """Return the offset of a row's block in the image."""
+        return (row * self.count + self.number) * BLOCK
+
+    def size(self, row: int) -> int:
+        """Return the bytes of a row's block; 0 after the end of the image."""
+        return max(0, min(BLOCK, self.header.own_arrays - self.start(row)))
+
+    def checksum(self, row: int, description: bytes) -> bytes:
+        """Return the checksum of a row's block; nothing after the end of the image."""
+        at = self.start(row) // BLOCK * SUM
+        return description[at : at + SUM] if self.size(row) else b""
+
+
+@dataclass(frozen=True)
+class ReadRows:
+    """A request for blocks of a stripe. The answer is ``Found``, then the blocks. ``urgent``: no rank trains until it is answered."""
+
+    stripe: Stripe
+    rows: Sequence[int]
+    urgent: bool
+
+
+def serve_stripes(port: Port, memory: MemorySource) -> None:
+    """Let the other nodes of the group read stripes from ``memory``."""
+
+    def answer(request: ReadRows, channel: Channel) -> None:
+        stripe = request.stripe
+        if not request.urgent:
+            give_way()
+        with memory.opened(stripe.address) as (file, header):
+            blocks = [extents(header, Part.OWN, stripe.start(row), stripe.size(row))[0] for row in request.rows if stripe.size(row)]
+            channel.send(Found(header))
+            for offset, size in blocks:
+                channel.send_file(file, offset, size)
+
+    port.handle(ReadRows, answer)
+
+
+def xor(target: memoryview, other: memoryview) -> None:
+    """XOR ``other`` into the start of ``target``, without the GIL."""
+    import numpy as np  # imported late, because most agents never need it
+
+    into = np.frombuffer(target[: len(other)], np.uint8)
+    np.bitwise_xor(into, np.frombuffer(other, np.uint8), out=into)
+
+
+def give_way() -> None:
+    """Let training go before this thread, until it ends."""
+    with contextlib.suppress(OSError):  # the process is even nicer
+        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), NICENESS)

@@ -1,0 +1,108 @@
+"""How ``LocalFolder`` stays inside a job's folder, and within the rights of the job's project.
+
+- Above the job's folder, links are followed by their text. Whoever made them, they lead only to a folder with this job's id.
+- From the job's folder on, no link is followed, no mount is crossed, and only plain files and folders are opened.
+- Agents and coordinators have become the project's Unix user. The server takes that user's rights for each access.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+import stat
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from keepstep.state.tree import StateError
+from workers.contract.names import JOB
+from workers.system.descriptors import HANDLE, closing, mount_id, open_resolved, path_of
+from workers.system.file_rights import FileUser, file_rights_of, rights_are_chosen
+
+# Takes a job's id. Returns None if the job has no Unix user. Raises OSError.
+UserLookup = Callable[[str], FileUser | None]
+_lookups: list[UserLookup] = []
+
+
+class Untrusted(StateError, OSError):
+    """A file that KeepStep refuses to open: a job could leave links that lead anywhere, and pipes or devices that never answer."""
+
+
+@contextlib.contextmanager
+def acting_as_job_users(lookup: UserLookup) -> Iterator[None]:
+    """Make all threads of this process enter each job's folder as that job's user, so that no caller can forget it."""
+    _lookups.append(lookup)
+    try:
+        yield
+    finally:
+        _lookups.remove(lookup)
+
+
+def find_root(path: Path) -> Path | None:
+    """Return the part of a path above a job's folder; None if it contains no job id."""
+    for position, name in enumerate(path.parts):
+        if re.fullmatch(JOB, name):
+            return Path(*path.parts[:position])
+    return None
+
+
+@contextlib.contextmanager
+def enter_folder(root: Path, path: Path, *, cross_mounts: bool) -> Iterator[int]:
+    """Yield a handle of ``path``, at or below ``root``. Meanwhile, this thread has the job's rights. Raises Untrusted, OSError."""
+    with closing(open_resolved(root)) as current, contextlib.ExitStack() as rights:
+        mount = None if cross_mounts else mount_id(current)
+        for depth, name in enumerate(path.relative_to(root).parts):
+            with _checked_handle(current, name, path, stat.S_IFDIR, mount) as folder:
+                if depth == 0 and re.fullmatch(JOB, name):
+                    user = _choose_user(root / name, os.fstat(current), os.fstat(folder).st_uid)
+                    rights.enter_context(file_rights_of(user))
+                os.dup2(folder, current, inheritable=False)
+        yield current
+
+
+def open_plain_file(folder: int, path: Path, flags: int, *, cross_mounts: bool) -> int:
+    """Open the last name of ``path`` in the entered ``folder``, with the ``flags`` of ``os.open``. Raises Untrusted, OSError."""
+    if flags & os.O_CREAT:
+        with contextlib.suppress(FileExistsError):
+            return os.open(path.name, flags | os.O_EXCL, 0o666, dir_fd=folder)
+    mount = None if cross_mounts else mount_id(folder)
+    with _checked_handle(folder, path.name, path, stat.S_IFREG, mount) as file:
+        try:
+            return os.open(path_of(file), flags & ~os.O_CREAT | os.O_NONBLOCK)  # a job's lease on the file must not make us wait
+        except OSError as error:
+            error.filename = str(path)
+            raise
+
+
+@contextlib.contextmanager
+def _checked_handle(folder: int, name: str, path: Path, file_type: int, mount: int | None) -> Iterator[int]:
+    """Yield a handle of ``name`` on the way to ``path``, if it has this type and is on this mount."""
+    if name == "..":
+        raise Untrusted(f"{path} leads out of the job's folder")
+    with closing(os.open(name, HANDLE, dir_fd=folder)) as handle:
+        found_type = stat.S_IFMT(os.fstat(handle).st_mode)
+        if file_type == stat.S_IFDIR and found_type == stat.S_IFREG:
+            raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
+        if found_type != file_type:
+            kind = "folder" if file_type == stat.S_IFDIR else "file"
+            raise Untrusted(f"{path} is not a plain {kind}. KeepStep follows no links in a job's folder: put {name} itself there")
+        if mount is not None and mount_id(handle) != mount:
+            raise Untrusted(f"{path} is on another mount. KeepStep crosses no mounts in a job's folder: put {name} itself there")
+        yield handle
+
+
+def _choose_user(job_folder: Path, parent: os.stat_result, owner: int) -> FileUser | None:
+    """Return whose rights we need in a job's folder that belongs to ``owner``; None for our own. Raises OSError."""
+    if not _lookups or rights_are_chosen():
+        return None
+    many_can_rename = bool(parent.st_mode & 0o022) and not parent.st_mode & stat.S_ISVTX
+    if owner == parent.st_uid == os.geteuid() and not many_can_rename:
+        return None
+    user = _lookups[-1](job_folder.name)
+    if user is None or user.uid == owner:
+        return user
+    if many_can_rename or parent.st_uid == user.uid:  # the job may have given its id to someone else's folder
+        remedy = f"If it really is this job's folder, an admin can run `chown -R {user.uid}` on it. Otherwise, rename it"
+        raise PermissionError(f"{job_folder} belongs to user {owner}, but the job's project runs as user {user.uid}. {remedy}")
+    return FileUser.from_uid(owner)  # the job ran before its project got this user

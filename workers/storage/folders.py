@@ -1,0 +1,404 @@
+"""Files of a job in durable storage. Local and network folders use plain system calls, everything else uses fsspec.
+
+- A job cannot make us leave its folder, or open something that may hang, such as a pipe. See ``confinement``.
+- A file gets its final name only after fsync, so an interrupted write never leaves a broken file.
+- Free space decides whether a disk is full, not the error code.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import glob
+import os
+import re
+import shutil
+import stat
+import uuid
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from io import FileIO
+from pathlib import Path
+from typing import Any, BinaryIO, Protocol
+
+import xxhash
+
+from keepstep.state.tree import StateError
+from workers.storage.confinement import Untrusted as Untrusted
+from workers.storage.confinement import enter_folder, find_root, open_plain_file
+from workers.system.descriptors import path_of, remove_contents, remove_entry
+from workers.system.disks import describe_full_disks
+from workers.system.memory_budget import MemoryBudget
+from workers.system.private_files import make_storage_folder
+
+CHUNK = 8 << 20  # bytes per read
+LISTING_BYTES = 40 << 20  # of memory for one of our folders inside a job's; enough for 200,000 entries
+_STAT_BATCH = 200  # a result takes ten times the memory of its name
+_REMEDIES = {
+    errno.ENOSPC: "free some space or lower keep_last",
+    errno.EDQUOT: "this user's disk quota is used up; raise it or lower keep_last",
+    errno.EFBIG: "the file size limit is reached; raise it",
+}
+
+
+class StorageFull(StateError):
+    """The file system is full. The message begins with DISK_FULL."""
+
+
+def local_path(url: str) -> Path | None:
+    """Return the path of a local or network folder; None for an object store. Like fsspec, this does not decode percent signs."""
+    if url.startswith(("file://", "local://")):
+        url = url.split("://", 1)[1]
+    return None if "://" in url else Path(url)
+
+
+def open_folder(url: str) -> LocalFolder | RemoteFolder:
+    """Return the folder at ``url``, a path or an fsspec URL."""
+    path = local_path(url)
+    if path is not None:
+        return LocalFolder(path)
+    import fsspec
+
+    filesystem, prefix = fsspec.url_to_fs(url)
+    return RemoteFolder(filesystem, prefix, url.rstrip("/"))
+
+
+def unusable(url: str) -> str | None:
+    """Return why ``url`` cannot be a folder, with the remedy; None if this machine sees no problem."""
+    path = local_path(url)
+    if path is not None:
+        existing = next((p for p in (path, *path.parents) if p.exists()), path)
+        return None if existing.is_dir() else f"{existing} is a file, so {path} cannot be a folder; choose another path"
+    import fsspec
+
+    try:
+        fsspec.get_filesystem_class(url.split("://", 1)[0])
+    except ValueError as error:
+        return f"{error}; use an absolute path, s3:// or another scheme that fsspec supports"
+    except ImportError as error:
+        return f"{error}, on the server and on every node (for s3://, install keepstep[s3])"
+    return None
+
+
+@dataclass(frozen=True)
+class File:
+    """A file in a folder. ``inode`` survives renaming; it is None in storage without inodes."""
+
+    name: str
+    size: int
+    inode: int | None
+
+
+class LocalFolder:
+    """A folder on a file system of this machine. ``root``: a job controls all below it; by default, the path above a job's folder.
+
+    A ``name`` is that of one entry, never a path. All methods raise Untrusted and OSError."""
+
+    def __init__(self, path: Path, root: Path | None = None, *, cross_mounts: bool = False) -> None:
+        root = root or find_root(path)
+        self._path = path
+        self._root = root or path
+        self._cross_mounts = cross_mounts or root is None  # outside of jobs' folders, operators mount what they like
+        self.url = str(path)
+
+    def child(self, name: str) -> LocalFolder:
+        path = self._path / name
+        if self._cross_mounts and find_root(path) is not None:
+            return LocalFolder(path)
+        return LocalFolder(path, self._root, cross_mounts=self._cross_mounts)
+
+    def _parent(self) -> LocalFolder:
+        if self._path == self._root:
+            return LocalFolder(self._path.parent)
+        return LocalFolder(self._path.parent, self._root, cross_mounts=self._cross_mounts)
+
+    def entered(self) -> contextlib.AbstractContextManager[int]:
+        """Return a context with a handle for ``dir_fd``, in which this thread has only the job's rights."""
+        return enter_folder(self._root, self._path, cross_mounts=self._cross_mounts)
+
+    def _check_name(self, name: str) -> str:
+        if "/" in name or "\0" in name or name in ("", ".", ".."):
+            raise Untrusted(f"{name!r} is not the name of a file in {self._path}")
+        return name
+
+    def make(self) -> None:
+        """Make the folder and its missing parents. Raises Untrusted, OSError."""
+        with contextlib.suppress(FileNotFoundError), self.entered():
+            return
+        if self._path == self._root:
+            make_storage_folder(self._path)
+            return
+        above = self._parent()
+        above.make()
+        with above.entered() as folder:
+            make_storage_folder(path_of(folder) / self._path.name)
+
+    def folders(self) -> list[str]:
+        """Return the names of its subfolders; empty if it does not exist."""
+        return sorted(self._list_names(self._budget(), only_folders=True))
+
+    def files(self) -> list[File]:
+        """Return its plain files; empty if it does not exist."""
+        return [File(name, info.st_size, info.st_ino) for name, info in self.entries(self._budget()) if stat.S_ISREG(info.st_mode)]
+
+    def _budget(self) -> MemoryBudget:
+        return MemoryBudget(self.url, LISTING_BYTES) if find_root(self._path) else MemoryBudget(self.url)
+
+    def entries(self, budget: MemoryBudget) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield all that it contains, without following links; nothing if it does not exist."""
+        names = self._list_names(budget)
+        for start in range(0, len(names), _STAT_BATCH):
+            yield from self._stat_all(names[start : start + _STAT_BATCH]).items()
+
+    def _list_names(self, budget: MemoryBudget, *, only_folders: bool = False) -> list[str]:
+        names = []
+        with contextlib.suppress(FileNotFoundError), self.entered() as folder, os.scandir(path_of(folder)) as entries:
+            for entry in entries:
+                if not only_folders or entry.is_dir(follow_symlinks=False):
+                    budget.charge(entry.name)
+                    names.append(entry.name)
+        return names
+
+    def _stat_all(self, names: list[str]) -> dict[str, os.stat_result]:
+        found = {}
+        with contextlib.suppress(FileNotFoundError), self.entered() as folder:
+            for name in names:
+                with contextlib.suppress(FileNotFoundError):  # renamed since it was listed
+                    found[name] = os.stat(name, dir_fd=folder, follow_symlinks=False)
+        return found
+
+    def size(self, name: str) -> int | None:
+        """Return the size of a file, or of a link itself; None if the name does not exist."""
+        return None if (info := self.stat(name)) is None else info.st_size
+
+    def stat(self, name: str) -> os.stat_result | None:
+        """Return the facts of a file, or of a link itself; None if the name does not exist."""
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError), self.entered() as folder:
+            return os.stat(self._check_name(name), dir_fd=folder, follow_symlinks=False)
+        return None
+
+    def open(self, name: str, mode: str = "rb") -> FileIO:
+        """Open a plain file, unbuffered. ``mode``: as for ``open``. Raises Untrusted for anything else, OSError."""
+        path = self._path / self._check_name(name)
+        with self.entered() as folder:
+            file = FileIO(path, mode, opener=lambda _, flags: open_plain_file(folder, path, flags, cross_mounts=self._cross_mounts))
+        info, room = os.fstat(file.fileno()), os.fstatvfs(file.fileno())
+        if info.st_size > room.f_blocks * room.f_frsize > 0:
+            file.close()
+            raise Untrusted(f"{self._path / name} claims {info.st_size} bytes, more than its file system holds")
+        return file
+
+    def create(self, name: str, data: bytes) -> None:
+        """Write a file atomically, unless it exists. Of several writers, the first wins. Raises like ``write``."""
+        self.write(new := f".{name}.{uuid.uuid4().hex}.part", [data])
+        try:
+            with self.entered() as folder, contextlib.suppress(FileExistsError):
+                os.link(new, name, src_dir_fd=folder, dst_dir_fd=folder, follow_symlinks=False)
+        finally:
+            self.remove(new)
+
+    def write(self, name: str, chunks: Iterable[bytes | memoryview], *, make_folder: bool = True) -> tuple[int, str]:
+        """Write a file atomically. Returns its size in bytes and its xxh3 in hex.
+
+        Raises StorageFull, OSError. The old file, if any, is then unchanged, and no partial file remains."""
+        self._check_name(name)
+        is_new = make_folder and not self.exists()
+        part_name = f".{name[:50]}.{uuid.uuid4().hex}.part"  # names end at 255 bytes
+        digest, size = xxhash.xxh3_64(), 0
+        try:
+            if make_folder:
+                self.make()
+            with self.entered() as folder:
+                with open(_create(part_name, folder), "wb", buffering=0) as file:
+                    for chunk in chunks:
+                        digest.update(chunk)  # first, because it pages in a mapped snapshot, whose faults make writes much slower
+                        _write_all(file, chunk)
+                        size += len(chunk)
+                    os.fsync(file.fileno())
+                os.replace(part_name, name, src_dir_fd=folder, dst_dir_fd=folder)
+                sync_folder(path_of(folder))
+        except OSError as error:
+            why = _why_full(self._path, error)  # while the partial file still takes its space
+            with contextlib.suppress(OSError):
+                self.remove(part_name)
+            if why is not None:
+                raise StorageFull(f"DISK_FULL: only {size} bytes of {self._path / name} could be written; {why}") from error
+            raise
+        except BaseException:
+            self.remove(part_name)
+            raise
+        if is_new:
+            with self._parent().entered() as parent:
+                sync_folder(path_of(parent))
+        return size, digest.hexdigest()
+
+    def read(self, name: str) -> Iterator[bytes]:
+        """Yield the file in chunks. Raises Untrusted, OSError."""
+        with self.open(name) as file:
+            while chunk := file.read(CHUNK):
+                yield chunk
+
+    def remove(self, name: str) -> None:
+        """Remove a file, or a link but not its target. Does nothing if it does not exist."""
+        with contextlib.suppress(FileNotFoundError), self.entered() as folder:
+            os.unlink(self._check_name(name), dir_fd=folder)
+            sync_folder(path_of(folder))
+
+    def rename(self, name: str, new_name: str) -> None:
+        """Rename an entry atomically. That replaces a file or an empty folder with the new name."""
+        with self.entered() as folder:
+            os.replace(self._check_name(name), self._check_name(new_name), src_dir_fd=folder, dst_dir_fd=folder)
+
+    def remove_all(self) -> None:
+        """Remove the folder and its contents as far as possible, but nothing behind links or mounts. ``exists`` says whether it worked."""
+        parent = self._parent()
+        info = parent.stat(self._path.name)
+        if info is None:
+            return
+        if stat.S_ISDIR(info.st_mode):
+            with contextlib.suppress(FileNotFoundError), parent.child(self._path.name).entered() as folder:
+                remove_contents(folder)
+        with contextlib.suppress(OSError), parent.entered() as folder:
+            remove_entry(folder, self._path.name)
+
+    def exists(self) -> bool:
+        """Return whether the name exists, even as a file or a link."""
+        return not self._path.name or self._parent().stat(self._path.name) is not None
+
+
+class RemoteFolder:
+    """A prefix of an object store or another fsspec file system. Writes are atomic there, so they need no temporary name."""
+
+    def __init__(self, filesystem: Any, path: str, url: str) -> None:
+        self._fs = filesystem
+        self._path = path.rstrip("/")
+        self.url = url
+
+    def child(self, name: str) -> RemoteFolder:
+        return RemoteFolder(self._fs, self._key(name), f"{self.url}/{name}")
+
+    def _key(self, name: str) -> str:
+        """Return the path of ``name``. Raises Untrusted if it has "..", which some stores resolve."""
+        if ".." in re.split(r"[/\\]", name):
+            raise Untrusted(f"{name!r} is not a name inside {self.url}")
+        return f"{self._path}/{name}"
+
+    def make(self) -> None:
+        self._fs.makedirs(self._path, exist_ok=True)
+
+    def folders(self) -> list[str]:
+        return sorted(found.name for found in self._listed("directory"))
+
+    def files(self) -> list[File]:
+        return self._listed("file")
+
+    def _listed(self, kind: str) -> list[File]:
+        self._fs.invalidate_cache()
+        with contextlib.suppress(FileNotFoundError):
+            entries = self._fs.ls(self._path, detail=True)
+            return [File(e["name"].rstrip("/").rsplit("/", 1)[-1], e["size"] or 0, None) for e in entries if e["type"] == kind]
+        return []
+
+    def size(self, name: str) -> int | None:
+        self._fs.invalidate_cache()
+        try:
+            return int(self._fs.info(self._key(name))["size"])
+        except FileNotFoundError:
+            return None
+
+    def create(self, name: str, data: bytes) -> None:
+        """Write a file unless it exists. In S3 and GCS, the first of several writers wins. Raises the file system's errors."""
+        self.make()
+        with contextlib.suppress(FileExistsError):
+            self._fs.pipe_file(self._key(name), data, mode="create")
+
+    def write(self, name: str, chunks: Iterable[bytes | memoryview], *, make_folder: bool = True) -> tuple[int, str]:
+        """Write a file. Returns its size in bytes and its xxh3 in hex. Raises the file system's errors."""
+        digest, size = xxhash.xxh3_64(), 0
+        if make_folder:
+            self.make()
+        with self._fs.open(self._key(name), "wb", block_size=CHUNK) as file:
+            try:
+                for chunk in chunks:
+                    file.write(chunk)
+                    digest.update(chunk)
+                    size += len(chunk)
+            except BaseException:
+                with contextlib.suppress(Exception):
+                    file.closed = True  # closing would publish the part that was written
+                    file.discard()
+                raise
+        return size, digest.hexdigest()
+
+    def open(self, name: str) -> BinaryIO:
+        self._fs.invalidate_cache()
+        file: BinaryIO = self._fs.open(self._key(name), "rb", block_size=CHUNK)
+        return file
+
+    def read_at_once(self, listed: File, limit: int) -> bytes:
+        """Return at most ``limit`` bytes of a file with one request, so that it may be replaced meanwhile."""
+        if listed.size == 0:  # S3 refuses a range of an empty object
+            return b""
+        return bytes(self._fs.cat_file(self._key(listed.name), start=0, end=limit))
+
+    def read(self, name: str) -> Iterator[bytes]:
+        with self.open(name) as file:
+            while chunk := file.read(CHUNK):
+                yield chunk
+
+    def remove(self, name: str) -> None:
+        if self.size(name) is not None:
+            self._fs.rm_file(self._key(name))
+
+    def remove_all(self) -> None:
+        self._fs.invalidate_cache()
+        if self._fs.exists(self._path):
+            self._fs.rm(glob.escape(self._path), recursive=True)  # it takes a pattern
+
+    def exists(self) -> bool:
+        self._fs.invalidate_cache()
+        return bool(self._fs.exists(self._path))
+
+
+class Readable(Protocol):
+    def read(self, name: str) -> Iterator[bytes]: ...
+
+
+def read_small(folder: Readable, name: str, limit: int = 1 << 20) -> bytes:
+    """Read a whole file. Raises StateError if it has more than ``limit`` bytes, OSError."""
+    data = bytearray()
+    for chunk in folder.read(name):
+        data += chunk
+        if len(data) > limit:
+            raise StateError(f"{name} has more than {limit} bytes, so KeepStep did not write it")
+    return bytes(data)
+
+
+def _create(name: str, folder: int) -> int:
+    return os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666, dir_fd=folder)
+
+
+def _why_full(path: Path, error: OSError) -> str | None:
+    """Return why nothing more fits below ``path``, with the remedy; None if there is space and ``error`` names no limit."""
+    place = next((p for p in (path, *path.parents) if p.exists()), Path("/"))
+    usage = describe_full_disks([str(place)])
+    if usage is not None:
+        return f"{usage}; {_REMEDIES[errno.ENOSPC]}"
+    if error.errno in _REMEDIES:
+        return f"{error.strerror}, although {shutil.disk_usage(place).free} bytes are free on {place}; {_REMEDIES[error.errno]}"
+    return None
+
+
+def _write_all(file: BinaryIO | Any, chunk: bytes | memoryview) -> None:
+    view = memoryview(chunk)
+    while view:
+        view = view[file.write(view) :]
+
+
+def sync_folder(path: Path) -> None:
+    """Make the names in a folder survive a power failure."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)

@@ -1,0 +1,76 @@
+"""``outcome.json`` in a job's folder: how its last run ended. It helps a later attempt that starts because the server missed the end.
+
+Only the attempt that owns the folder writes it, and only if no further attempt should follow. The file is written atomically; an unreadable
+one is ignored.
+
+``last-report.json`` is for the server: the report of an attempt that ended while its nodes shut down.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from functools import cache
+
+from pydantic import TypeAdapter, ValidationError
+
+from keepstep.protocol.sanitizing import sanitize
+from keepstep.state.tree import StateError
+from workers.contract.messages import GroupReport, Outcome, RunEnded
+from workers.storage.folders import open_folder, read_small
+from workers.storage.owner import FolderOwner, check
+
+NAME = "outcome.json"
+LAST_REPORT, MAX_REPORT_BYTES = "last-report.json", 4 << 20
+REPORTED_RANKS = 256  # a larger job leaves them out
+FINAL_OUTCOMES = (Outcome.SUCCEEDED, Outcome.FAILED)  # with any other, a forged file could end attempt after attempt
+_RUN_ENDED = TypeAdapter(RunEnded)
+_LATEST = 1e11  # Unix seconds that still make a date
+
+
+def write_outcome(storage_url: str, ended: RunEnded) -> None:
+    """Raises Fenced, OSError."""
+    check(storage_url, FolderOwner(ended.job_id, ended.attempt, ended.generation))
+    open_folder(storage_url).write(NAME, [_RUN_ENDED.dump_json(ended)])
+
+
+def read_outcome(storage_url: str, job_id: str) -> RunEnded | None:
+    """Raises OSError."""
+    folder = open_folder(storage_url)
+    if folder.size(NAME) is None:
+        return None
+    try:
+        ended = _RUN_ENDED.validate_json(read_small(folder, NAME))
+    except (ValidationError, StateError):
+        return None
+    return ended if ended.job_id == job_id and ended.outcome in FINAL_OUTCOMES and 0 <= (ended.at or 0) < _LATEST else None
+
+
+@cache
+def _report_adapter() -> TypeAdapter[GroupReport]:
+    return TypeAdapter(GroupReport)
+
+
+def write_last_report(storage_url: str, report: GroupReport) -> None:
+    """Raises OSError."""
+    ranks = tuple(replace(rank, tail="") for rank in report.ranks) if len(report.ranks) <= REPORTED_RANKS else ()
+    report = replace(report, ranks=ranks, metrics={})  # JSON has no NaN
+    open_folder(storage_url).write(LAST_REPORT, [_report_adapter().dump_json(report)])
+
+
+def read_last_report(storage_url: str, job_id: str, attempt: int) -> GroupReport | None:
+    """Return the report with which this attempt ended, if it has left one. The job can forge it. Raises OSError."""
+    folder = open_folder(storage_url)
+    try:
+        if folder.size(LAST_REPORT) is None:
+            return None
+        parsed = json.loads(read_small(folder, LAST_REPORT, MAX_REPORT_BYTES), object_hook=_with_number_keys)
+        report: GroupReport = sanitize(GroupReport, parsed, "report")[0]
+    except (ValueError, RecursionError, StateError):
+        return None
+    return report if (report.job_id, report.attempt) == (job_id, attempt) and report.outcome is not None else None
+
+
+def _with_number_keys(record: dict[str, object]) -> dict[int | str, object]:
+    """JSON has turned the numbers of ranks and nodes into texts."""
+    return {int(key) if key.isdecimal() else key: value for key, value in record.items()}

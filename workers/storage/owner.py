@@ -1,0 +1,93 @@
+"""``owner.json`` in a job's folder: the job, attempt and generation that may commit checkpoints there.
+
+A folder belongs to one job forever. Attempt and generation only increase, and older ones can no longer commit. The file is written
+atomically; an unreadable one is ignored, because folder names also keep attempts apart.
+
+Once a job has claimed its folder, a folder without this file counts as a bare mount point.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from dataclasses import asdict, dataclass
+
+from keepstep.state.tree import StateError
+from workers.storage.folders import open_folder, read_small
+
+OWNER = "owner.json"
+_NUMBER_LIMIT = 10**9  # of attempts and generations, as in the names of checkpoints
+
+
+@dataclass(frozen=True)
+class FolderOwner:
+    job_id: str
+    attempt: int
+    generation: int
+
+
+class Fenced(StateError):
+    """The folder belongs to a later attempt or generation, or to another job."""
+
+
+class NotMounted(OSError):
+    """The folder that a job has claimed is not there. Its only argument is the URL."""
+
+    def __str__(self) -> str:
+        remedy = "Mount it. If the folder was deleted, restore it or submit the job again. If only this file was, create it empty"
+        return f"{self.args[0]}/{OWNER} is missing, so the storage is probably not mounted. {remedy}"
+
+
+def has_owner(storage_url: str) -> bool:
+    """Return whether the file exists, whatever it holds. Raises OSError."""
+    try:
+        open_folder(storage_url).open(OWNER).close()  # NFS would answer a stat from its cache
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    except StateError:  # the job has put something else there
+        pass
+    return True
+
+
+def require_mounted(storage_url: str, is_claimed: bool) -> None:
+    """Raises NotMounted, OSError."""
+    if is_claimed and not has_owner(storage_url):
+        raise NotMounted(storage_url)
+
+
+def read_owner(storage_url: str) -> FolderOwner | None:
+    """Raises OSError."""
+    folder = open_folder(storage_url)
+    if folder.size(OWNER) is None:
+        return None
+    with contextlib.suppress(ValueError, TypeError, KeyError, OverflowError, RecursionError, StateError):
+        found = json.loads(read_small(folder, OWNER))
+        owner = FolderOwner(str(found["job_id"]), int(found["attempt"]), int(found["generation"]))
+        if max(abs(owner.attempt), abs(owner.generation)) < _NUMBER_LIMIT:
+            return owner
+    return None
+
+
+def claim(storage_url: str, owner: FolderOwner) -> None:
+    """Make ``owner`` the owner of the folder. Raises Fenced, OSError."""
+    held = check(storage_url, owner)
+    if held != owner:
+        open_folder(storage_url).write(OWNER, [json.dumps(asdict(owner)).encode()])
+
+
+def check(storage_url: str, owner: FolderOwner) -> FolderOwner | None:
+    """Return the folder's owner; None if it has none. Raises Fenced if another job or a later generation owns it, OSError."""
+    held = read_owner(storage_url)
+    if held is None:
+        return None
+    if held.job_id != owner.job_id:
+        raise Fenced(
+            f"{storage_url} belongs to job {held.job_id}, not to {owner.job_id}; each job needs its own folder: "
+            f"choose another checkpoint.storage, or delete {OWNER} there if that job no longer exists"
+        )
+    if (held.attempt, held.generation) > (owner.attempt, owner.generation):
+        raise Fenced(
+            f"attempt {owner.attempt}, generation {owner.generation} was replaced by attempt {held.attempt}, generation {held.generation}, "
+            "so it must not write checkpoints any more"
+        )
+    return held
