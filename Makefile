@@ -40,7 +40,7 @@ check: $(VENV)/.all  ## check lint, format, types and the direction of imports
 	$(BIN)/python -m pytest tests/test_imports.py
 
 gpu: $(VENV)/.all  ## check a real GPU node, and kill a job of each framework on it
-	$(BIN)/keepstep doctor --gpu; doctor=$$?; $(BIN)/python -m pytest tests/cluster/test_gpu.py -k cuda -rs $(ARGS) && exit $$doctor
+	$(BIN)/keepstep doctor --gpu; doctor=$$?; $(BIN)/python -m pytest tests/cluster/gpus/test_gpu.py -k cuda -rs $(ARGS) && exit $$doctor
 
 PAGES = README.md CHANGELOG.md SECURITY.md docs/*.md docs/*/*.md deploy/README.md deploy/*/README.md
 # Pictures, examples and other files that the pages link to. Zensical does not check links to such files, but cp fails if one is missing.

@@ -20,20 +20,20 @@ from pytest import ExitCode  # noqa: PT013
 
 MAX_SECOND_RUNS = 3
 JOURNALS = Path("build/test-all")
-NEED_ALL_CORES = ("tests/cluster", "tests/api/server/test_overload.py", "tests/keepstep/frameworks/test_bottlenecks.py")
+NEED_ALL_CORES = ("tests/cluster", "tests/api/http/test_overload.py", "tests/keepstep/frameworks/test_bottlenecks.py")
 # One worker more than the two cores that must do, because many tests mostly wait.
 IN_PARALLEL = ("-n", "3", "--dist", "worksteal", *(f"--ignore={path}" for path in NEED_ALL_CORES))
 RESUME_TESTS = (
-    "tests/keepstep/frameworks/test_changing_parts.py",
+    "tests/keepstep/frameworks/pytorch/test_seeker.py",
+    "tests/keepstep/frameworks/pytorch/test_structure_changes.py",
+    "tests/keepstep/frameworks/pytorch/test_training_parts.py",
     "tests/keepstep/frameworks/test_exact_resume.py",
     "tests/keepstep/frameworks/test_jax.py",
-    "tests/keepstep/frameworks/test_lightning.py",
-    "tests/keepstep/frameworks/test_seeking.py",
     "tests/keepstep/frameworks/test_tensorflow.py",
-    "tests/keepstep/frameworks/test_trainers.py",
-    "tests/keepstep/frameworks/test_training_parts.py",
-    "tests/keepstep/snapshot/test_elastic.py",
-    "tests/keepstep/stages/test_stages.py",
+    "tests/keepstep/integrations/test_lightning.py",
+    "tests/keepstep/integrations/test_trainers.py",
+    "tests/keepstep/rank/stages/test_stages.py",
+    "tests/keepstep/state/test_elastic.py",
 )
 
 QUICK = "not (slow or exhaustive or promise)"

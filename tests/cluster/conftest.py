@@ -28,7 +28,7 @@ import psutil
 import pytest
 
 from tests.machine_speed import stretch_by_load
-from tests.orchestrator.store.conftest import postgres  # noqa: F401, a fixture for here too
+from tests.orchestrator.adapters.db.conftest import postgres  # noqa: F401, a fixture for here too
 from tests.users import needs_root, readable_python
 from workers.system.processes import AGENT_MARK, SHARED
 

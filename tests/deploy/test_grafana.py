@@ -26,8 +26,8 @@ from orchestrator.adapters.db.engine import open_engine, writing
 from orchestrator.adapters.db.rows import row
 from orchestrator.adapters.db.tables import CHECKPOINTS, INCIDENTS
 from tests.api.conftest import NoCluster, serving
-from tests.orchestrator.nodes.fleet import Fleet, fault
-from tests.orchestrator.store.values import checkpoint, full_step, incident, new_job, submitted
+from tests.orchestrator.adapters.db.values import checkpoint, full_step, incident, new_job, submitted
+from tests.orchestrator.core.nodes.fleet import Fleet, fault
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "deploy" / "grafana"

@@ -21,7 +21,7 @@ from tests.api.conftest import Running, cluster, server  # noqa: F401 (fixtures)
 from tests.api.pages.conftest import Visitor, visitor  # noqa: F401
 from tests.fuzz.mutations import input_counts, mutate_value, seeded
 from tests.orchestrator import make
-from tests.orchestrator.store.placed_jobs import NODES, START, Placed, sheet
+from tests.orchestrator.adapters.db.placed_jobs import NODES, START, Placed, sheet
 from tests.workers.make import error
 from workers.contract import messages
 from workers.contract.messages import FailureClass, FollowUp, GroupPhase, Outcome, RankReport, RankState

@@ -19,7 +19,7 @@ from keepstep.snapshot.formats.slots import Header, Part, holdings, read_header,
 from keepstep.snapshot.writing.writer import SnapshotWriter
 from tests.keepstep.restored import read_snapshot
 from tests.workers.make import group, look, spec, status
-from tests.workers.state.ports import listening
+from tests.workers.replication.ports import listening
 from workers.agent.state.state_fetch import StateFetch
 from workers.contract.agent_messages import AgentStatus, RestoreOrder
 from workers.contract.group_spec import GroupSpec

@@ -1,4 +1,4 @@
-"""This version opens what each release left on disk, and gives the same answers. tests/cluster/test_restore.py resumes a job."""
+"""This version opens what each release left on disk, and gives the same answers. tests/cluster/server/test_restore.py resumes a job."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.storage.location_check import require_home
 from orchestrator.settings import Settings
 from tests.api.conftest import TOKEN, NoCluster, Running, serving
-from tests.orchestrator.store.conftest import PostgresServer, postgres  # noqa: F401, a fixture for here too
+from tests.orchestrator.adapters.db.conftest import PostgresServer, postgres  # noqa: F401, a fixture for here too
 from tests.releases.record import KEY, MIGRATIONS, RELEASES, STATE, checksum
 from workers.checkpoint import catalog
 

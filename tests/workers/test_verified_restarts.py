@@ -16,7 +16,7 @@ from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.checkpoint_format import rank_file
 from keepstep.snapshot.formats.slots import headers
 from tests.workers.local_agents import led_spec
-from tests.workers.state.ports import flip
+from tests.workers.replication.ports import flip
 from workers.agent.actor import Agent
 from workers.contract.messages import Grant, NodePlace
 from workers.contract.timesheet import Bucket

@@ -1,7 +1,7 @@
 """Decides whether a loss is back at its first value after a resume. PURE.
 
 This is for resumes that stay unverified, for example after a resize, or if the weights are in no part. It knows losses by their names.
-The limits come from simulated trainings. After you change one, run the exhaustive test in ``test_jumps.py``.
+The limits come from simulated trainings. After you change one, run the exhaustive test in ``test_loss_jumps.py``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decides whether a loss that had fallen calmly now stays far above where it began. PURE.
 
 A restarted schedule or a loss near zero may rise a hundredfold, but not above its start. The losses of GANs and RL are not calm.
-After you change a limit, run the exhaustive test in ``test_rises.py``.
+After you change a limit, run the exhaustive test in ``test_loss_rises.py``.
 """
 
 from __future__ import annotations

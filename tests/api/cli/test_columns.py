@@ -18,7 +18,7 @@ from orchestrator.core.model.states import JobState
 from tests.api.awkward_texts import PROSE
 from tests.api.cli.calls import in_terminal, keepstep, server_commands
 from tests.api.conftest import NoCluster, Running
-from tests.orchestrator.store.values import full_step, new_job, submitted
+from tests.orchestrator.adapters.db.values import full_step, new_job, submitted
 
 WHOLE = re.compile(r"`[^`]+`|job-[a-z2-7]{12}|(?<!\S)/\S+|s3://\S+")  # commands to copy, ids, paths
 

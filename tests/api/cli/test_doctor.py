@@ -32,8 +32,8 @@ from orchestrator.services.accounts.users import Users
 from orchestrator.settings import Settings, access_token, load, secrets_keys
 from orchestrator.state_folder import KEY_FILE
 from tests.api.conftest import Running
+from tests.orchestrator.adapters.db.values import new_job, submitted
 from tests.orchestrator.make import node
-from tests.orchestrator.store.values import new_job, submitted
 from workers.health.admission import Finding
 from workers.system.clock import SteadyClock
 

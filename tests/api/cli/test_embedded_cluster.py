@@ -29,8 +29,8 @@ from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.errors import Unavailable
 from orchestrator.roles import Role
 from orchestrator.settings import Settings, embedded_name, load
+from tests.orchestrator.adapters.db.values import new_job, submitted
 from tests.orchestrator.make import attempt
-from tests.orchestrator.store.values import new_job, submitted
 from tests.users import AS_NOBODY, needs_root
 from workers.agent.state.inheritance import Inheritance
 from workers.system.processes import CLUSTER_MARK

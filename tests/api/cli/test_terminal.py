@@ -23,7 +23,7 @@ from tests.api.awkward_texts import EVIL, MARK, PASTE, TITLE, control_characters
 from tests.api.cli.calls import keepstep, server_commands
 from tests.api.conftest import NoCluster, Running
 from tests.api.job_logs import Logs
-from tests.orchestrator.store.values import full_step, new_job, submitted
+from tests.orchestrator.adapters.db.values import full_step, new_job, submitted
 from workers.contract.messages import Outcome
 
 CLI = [Path(__file__).parents[3] / package / "cli" for package in ("keepstep", "api")]

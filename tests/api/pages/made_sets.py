@@ -12,7 +12,7 @@ from orchestrator.core.experiments.decision import Moves
 from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.job_spec import JobSpec
 from tests.api.conftest import Running
-from tests.orchestrator.sets.made_trials import Figures, concluded, study
+from tests.orchestrator.core.experiments.made_trials import Figures, concluded, study
 from workers.metrics.history import History
 from workers.metrics.series import from_values
 

@@ -22,7 +22,7 @@ from tests.api.pages.histories import add_capacity, trained, warn
 from tests.api.pages.made_sets import studied, swept
 from tests.browser import NARROW, WIDE, browser, log_in, screenshots
 from tests.orchestrator import make
-from tests.orchestrator.nodes.fleet import fault
+from tests.orchestrator.core.nodes.fleet import fault
 from workers.contract.health import GpuUsage, HealthReport, Usage
 
 pytestmark = pytest.mark.slow

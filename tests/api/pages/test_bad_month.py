@@ -19,7 +19,7 @@ from orchestrator.core.nodes.records import NodeChange, NodeEvent, NodeRecord
 from tests.api.cli.calls import keepstep
 from tests.api.conftest import Running
 from tests.orchestrator import make
-from tests.orchestrator.store.values import incident
+from tests.orchestrator.adapters.db.values import incident
 from workers.contract.health import Condition, ConditionStatus, HealthAction, Severity
 from workers.contract.messages import FailureClass, FollowUp
 from workers.contract.protection import Rollback

@@ -18,7 +18,7 @@ from tests.api.monitoring import scrape
 from tests.api.pages.conftest import Visitor
 from tests.api.server_state import change_job
 from tests.orchestrator import make
-from tests.orchestrator.nodes.fleet import fault
+from tests.orchestrator.core.nodes.fleet import fault
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
 from workers.contract.health import CheckStatus, GpuUsage, HealthReport, Usage

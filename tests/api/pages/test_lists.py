@@ -22,7 +22,7 @@ from tests.api.conftest import Running
 from tests.api.pages.conftest import Visitor
 from tests.api.pages.histories import trained
 from tests.orchestrator import make
-from tests.orchestrator.nodes.fleet import fault
+from tests.orchestrator.core.nodes.fleet import fault
 from tests.simulation.clock import Dice, SimClock
 from tests.simulation.cluster import SimCluster
 from workers.contract.health import GpuUsage, HealthReport, Usage

@@ -1,0 +1,138 @@
+"""Nodes over REST, in the command line, in the metrics and at the webhook."""
+
+from __future__ import annotations
+
+import json
+import logging
+from concurrent.futures import wait
+from dataclasses import replace
+
+import pytest
+
+from keepstep import Client
+from keepstep.client import ApiError
+from keepstep.reasons import EventReason, Reason
+from orchestrator.core.actions import JobStep
+from orchestrator.core.lifecycle.decision import JobDecision
+from orchestrator.core.model.entities import Event
+from orchestrator.core.model.states import JobState
+from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
+from orchestrator.services.notifications.dispatcher import Courier
+from tests.api.awkward_texts import EVIL, PROSE, control_characters
+from tests.api.cli.calls import in_terminal, keepstep
+from tests.api.conftest import Running
+from tests.api.monitoring import Receiver, scrape
+from tests.api.monitoring import receiver as receiver  # a fixture
+from tests.orchestrator.core.nodes.fleet import fault
+from tests.simulation.clock import Dice, SimClock
+from tests.simulation.cluster import SimCluster
+from workers.contract.health import HealthReport
+
+
+@pytest.fixture
+def cluster() -> SimCluster:
+    return SimCluster(SimClock(), Dice(1, faults=False), nodes=2)
+
+
+def sicken(server: Running, cluster: SimCluster, **texts: str) -> None:
+    store, reports = server.control.store.nodes, {"node0": HealthReport((replace(fault(), **texts),), "", 0)}
+    store.save(plan_nodes(NodeWorld(store.records(), cluster.nodes(), reports=reports), server.control.clock.now()), None)
+
+
+def test_a_job_waits_for_a_cordon_and_says_so(server: Running) -> None:
+    client, spec = Client(), {"command": ["train", "1000"], "resources": {"nodes": 2}}
+    assert keepstep("node", "cordon", "node0", "-r", "new fan").returncode == 0
+    job = server.submit(**spec)["id"]
+    server.control.reconciler.once()
+    for answer in (client.get(job), client.plan(server.spec(**spec))):
+        assert answer["message"].startswith("node node0 is cordoned, see `keepstep node list`; needs 2 nodes")
+    metrics = scrape(server)
+    assert (
+        metrics["keepstep_nodes", (("status", "cordoned"),)]
+        == metrics["keepstep_node_cordoned", (("by", "person"), ("node", "node0"))]
+        == 1
+    )
+    assert metrics["keepstep_longest_wait_seconds", ()] > 0
+    assert server.http.post("/api/v1/nodes/node0/uncordon", json={"reason": "done"}).status_code == 200
+    server.control.reconciler.once()
+    drain = server.http.post("/api/v1/nodes/node0/drain", json={"reason": "old disk", "actor": "ann"})
+    assert (drain.status_code, drain.json()["status"], drain.json()["jobs"]) == (202, "draining", [job])
+    first, *others = [(event["reason"], event["message"], event["actor"]) for event in client.node("node0")["history"]]
+    assert (first[:2], "@" in first[2]) == (("NodeCordoned", "new fan"), True)
+    assert others == [("NodeUncordoned", "done", "127.0.0.1"), ("NodeDraining", "old disk", "ann")]
+
+
+def test_refusals(server: Running, cluster: SimCluster) -> None:
+    sicken(server, cluster)
+    cluster.down.add("node1")
+    server.control.reconciler.once()
+    no_reason = [{}, {"reason": " "}, {"reason": "x" * 501}, {"reason": "a\x1bb"}]
+    for path, body, status, named in [
+        *((f"node0/{verb}", body, 422, "reason") for verb in ("cordon", "uncordon", "drain", "check", "clear") for body in no_reason),
+        ("node0/cordon", {"reason": "x", "actor": "KeepStep"}, 422, "actor"),
+        ("node0/clear", {"reason": "x", "condition": "Xid"}, 422, "it has XidFatal"),
+        ("node0/uncordon", {"reason": "x"}, 409, "node_unhealthy"),
+        ("node1/check", {"reason": "x"}, 409, "node_not_checkable"),
+        ("node9/drain", {"reason": "x"}, 404, "node_not_found"),
+    ]:
+        answer = server.http.post(f"/api/v1/nodes/{path}", json=body)
+        assert (answer.status_code, named in answer.text) == (status, True), (path, body)
+    assert "ALARM since" in keepstep("node", "list").stdout
+    keepstep("node", "clear", "node1", "-r", "sold")
+    assert [node["name"] for node in Client().nodes()] == ["node0"]
+
+
+def test_a_server_without_ray_answers_from_the_database(server: Running, cluster: SimCluster) -> None:
+    sicken(server, cluster)
+    cluster.silent_until = float("inf")
+    Client().cordon("node1", "new fan")
+    assert [(node["status"], node["stale"]) for node in Client().nodes()] == [("drained", True), ("cordoned", True)]
+    assert "cannot reach Ray" in keepstep("node", "list").stdout
+
+
+@pytest.mark.parametrize("command", ["node list", "node get node0", "top --once"])
+def test_a_sick_node_is_explained_in_80_columns(server: Running, cluster: SimCluster, command: str) -> None:
+    sicken(server, cluster, evidence=PROSE)
+    shown = in_terminal(*command.split())
+    assert max(map(len, shown.splitlines())) <= 80
+    details = ["drained since ", "checks it under load", "Reboot the node.", "`keepstep node clear node0 -r REASON`"]
+    for text in ["node0", "drained", "GPU 0 fell off the bus.", *(details if "node" in command else ["`keepstep node list`"])]:
+        assert text in " ".join(shown.split())
+    sicken(server, cluster, message=EVIL, remedy=EVIL, evidence=EVIL, type=EVIL)
+    assert not control_characters(keepstep(*command.split()).stdout)
+    assert json.loads(keepstep(*command.split(), "--json").stdout)
+
+
+@pytest.mark.slow
+def test_the_webhook_misses_nothing(server: Running, cluster: SimCluster, receiver: Receiver, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    control, url = server.control, f"http://127.0.0.1:{receiver.server_port}/top-secret"
+    sicken(server, cluster)
+    cluster.down.add("node1")
+    control.reconciler.once()
+    failing = JobDecision(control.store.job(server.submit(name="<!channel>")["id"]), None, control.clock.now())
+    failing.tell(EventReason.CURVE_JUMPED, "`loss` went from 1 to 5")
+    failing.job_is(JobState.FAILED, Reason.USER_ERROR, "private output")
+    control.store.save_step(failing.step(), control.leadership.require())
+    done = replace(control.store.job(server.submit()["id"]), state=JobState.SUCCEEDED, reason="Completed")
+    control.store.save_step(JobStep(done, None, (Event(done.id, control.clock.now(), "Completed", ""),)), control.leadership.require())
+    control.targets.webhook_url, clock = url, SimClock(control.clock.now() + 60)
+    assert Courier(control.store.outbox, control.targets, clock, lambda: None).once() == []
+    courier = Courier(control.store.outbox, control.targets, clock, control.leadership.require)
+    for receiver.status in (503, 204, 204):
+        wait(courier.once())
+    assert receiver.received[0].keys() >= {"id", "at", "event", "node", "job_id", "text"}
+    sent = [(notice["id"], notice["event"]) for notice in receiver.received]
+    assert sent == [(1, "NodeDraining"), (1, "NodeDraining"), (2, "NodeLost"), (3, "NoNodeLeft"), (4, "CurveJumped"), (5, "JobFailed")]
+    assert receiver.received[-2]["text"].startswith('Job &lt;!channel&gt; reports: "`loss` went from 1 to 5". See ')
+    assert receiver.received[-1]["text"] == f"Job &lt;!channel&gt; failed with the reason UserError. See `keepstep get {failing.job.id}`."
+    assert "top-secret" not in caplog.text
+    Client().cordon("node0", "new fan")
+    receiver.status = 400
+    wait(courier.once())
+    assert [(target["name"], target["waiting"], target["dropped"]) for target in Client().targets()] == [("webhook_url", 0, 1)]
+    with pytest.raises(ApiError, match="KEEPSTEP_WEBHOOK_URL"):
+        Client().remove_target("webhook_url")
+    control.targets.webhook_url = None
+    Courier(control.store.outbox, control.targets, clock, control.leadership.require).once()
+    assert Client().targets() == []

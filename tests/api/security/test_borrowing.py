@@ -1,0 +1,66 @@
+"""A new job that waits beside idle quota gets a command that starts it."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+
+from keepstep.client import Client
+from tests.api.cli.calls import keepstep
+from tests.api.conftest import Running
+from tests.api.security.conftest import Team
+from tests.simulation.clock import Dice, SimClock
+from tests.simulation.cluster import SimCluster
+
+ONE_GPU = {"gpus_per_node": 1}
+
+
+@pytest.fixture
+def cluster() -> SimCluster:
+    cluster = SimCluster(SimClock(), Dice(1, faults=False), nodes=1)
+    cluster.labels["node0"] = {"gpu_type": "H100"}
+    return cluster
+
+
+@pytest.fixture(autouse=True)
+def _all_gpus_have_an_owner(server: Running) -> None:
+    assert keepstep("project", "set", "vision", "--quota", "4").returncode == 0
+
+
+@pytest.mark.parametrize("sweep", [None, {"parameters": {"A": [1, 2]}}])
+def test_the_command_in_the_message_starts_the_job(server: Running, sweep: dict[str, Any] | None) -> None:
+    job_id = server.submit(resources=ONE_GPU, sweep=sweep, secrets={"KEY": "a secret"})["id"]
+    member_of = job_id if sweep else None
+    server.control.set_loop.once()
+    server.control.reconciler.once()
+    waiting = Client().list(member_of=member_of)[0]
+    assert waiting["reason"] == "WaitingForQuota"
+    (command,) = re.findall(r"`keepstep (.+)`$", waiting["message"])
+    assert keepstep(*command.split()).returncode == 0
+    server.control.reconciler.once()
+    assert {(job["state"], job["preemptible"]) for job in Client().list(member_of=member_of)} == {("STARTING", True)}
+    assert Client().get(job_id)["spec"]["preemptible"] is True
+
+
+def test_a_plan_names_the_option_instead(server: Running) -> None:
+    assert Client().plan(server.spec(resources=ONE_GPU))["message"].endswith("add `--set preemptible=true`")
+
+
+@pytest.mark.parametrize("body", [{}, {"preemptible": False}, {"preemptible": None}])
+def test_there_is_no_way_back(server: Running, body: dict[str, Any]) -> None:
+    job_id = server.submit(preemptible=True)["id"]
+    assert server.http.post(f"/api/v1/jobs/{job_id}", json=body).status_code == 422
+
+
+@pytest.mark.slow
+def test_lists_say_whose_jobs_they_are(team: Team) -> None:
+    other = team.server.submit()["id"]
+    hers = team.add("ada", "admin").post("/jobs", json=team.server.spec()).json()["id"]
+    header, row = keepstep("ls", "--user", "ada").stdout.splitlines()
+    assert (header.split()[-1], row.split()[-1]) == ("USER", "ada")
+    page = team.browser("ada").get("/jobs?user=ada").text
+    assert hers in page
+    assert other not in page
+    assert '<a href="/jobs?user=ada">ada</a>' in page

@@ -1,0 +1,110 @@
+"""Which Unix user the server chooses for a job."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from keepstep.client.errors import SettingsError
+from orchestrator.core.lifecycle.group_spec import group_spec
+from orchestrator.core.model.entities import Event, Job
+from orchestrator.core.model.states import JobState
+from orchestrator.services.accounts.project_users import ProjectUsers
+from orchestrator.services.jobs.submission import new_job_id
+from orchestrator.settings import load
+from tests.api.conftest import Running
+from tests.api.security.conftest import Team
+from tests.api.server_state import change_job, store_checkpoints
+from tests.orchestrator.make import attempt
+from workers.contract.group_spec import GroupSpec, UnixUser
+
+
+def list_uids(server: Running) -> dict[str, int | None]:
+    return {project["name"]: project["uid"] for project in server.http.get("/api/v1/projects").json()["items"]}
+
+
+def store_job(server: Running, **fields: str) -> Job:
+    """Store a job as release 0.2 did, without a look at its project's user."""
+    job = replace(server.control.service.job(server.submit()["id"]), id=new_job_id(), **fields)
+    return server.control.store.add_job(job, Event(job.id, 0.0, "Submitted", ""), None, job.id)[0]
+
+
+def choose_user(server: Running, job: Job) -> UnixUser | None:
+    return ProjectUsers(server.control.store, server.control.roots, range(5000, 5001)).choose_user(job)
+
+
+def retry_job(server: Running, job_id: str, changes: dict[str, str]) -> GroupSpec:
+    """End a job and retry it. Return what the nodes get for the retry."""
+    control = server.control
+    change_job(server, job_id, state=JobState.FAILED)
+    answer = server.http.post(f"/api/v1/jobs/{job_id}/retry", json={"set": changes})
+    retry = control.service.job(answer.raise_for_status().json()["id"])
+    spec = group_spec(retry, attempt(), control.roots)
+    return ProjectUsers(control.store, control.roots, range(5000, 5001)).with_user(spec)
+
+
+def test_admins_and_viewers_change_nothing(team: Team) -> None:
+    team.add("ada", "admin")
+    team.add("vic", "viewer", "*")
+    assert choose_user(team.server, store_job(team.server, user="ada")) is None
+    assert list_uids(team.server) == {"default": None}
+
+
+def test_admins_can_be_isolated_too(server: Running) -> None:
+    users = ProjectUsers(server.control.store, server.control.roots, range(5000, 5001), isolate_admins=True)
+    user = users.choose_user(store_job(server))
+    assert (user.uid, user.optional, list_uids(server)) == (5000, False, {"default": 5000})
+
+
+def test_each_project_of_a_submitter_gets_its_own_uid_and_keeps_it(team: Team) -> None:
+    team.add("ann", "submitter", "typo")
+    assert list_uids(team.server)["default"] is None
+    team.add("olga", "operator", "*")
+    team.server.http.post("/api/v1/projects/later").raise_for_status()
+    uids = list_uids(team.server)
+    assert len(set(uids.values()) - {None}) == 3
+    team.server.http.delete("/api/v1/users/olga").raise_for_status()
+    assert choose_user(team.server, store_job(team.server)).uid == uids["default"]
+
+
+@pytest.mark.parametrize("link", ["parent", "member_of"])
+def test_the_code_of_a_removed_user_gets_a_uid_whoever_runs_it_and_wherever(server: Running, link: str) -> None:
+    first = store_job(server, user="removed", project="old")
+    retry = store_job(server, parent=first.id)
+    assert choose_user(server, store_job(server, **{link: retry.id})).uid == 5000
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_trusted"), [("vision", "default", False), ("vision", "vision", True), ("default", "vision", True)]
+)
+def test_a_retry_takes_no_code_from_the_user_of_another_project(team: Team, old: str, new: str, is_trusted: bool) -> None:
+    """Every member can change the image, the packages and the pickles in the folder of an admin's job."""
+    team.add("ann", "submitter", "vision")
+    first = team.server.submit(project=old)["id"]
+    store_checkpoints(team.server, first, [10], 1)
+    retry = retry_job(team.server, first, {"project": new})
+    assert (retry.parent_url is not None) == is_trusted
+    assert retry.origin.is_of_other_project != is_trusted
+    assert retry_job(team.server, retry.job_id, {}).origin == retry.origin
+
+
+@pytest.mark.parametrize("steps", [[], [10]])
+def test_a_retry_does_not_look_for_its_original_in_a_new_storage(server: Running, tmp_path: Path, steps: list[int]) -> None:
+    """Another user could create a folder of that name."""
+    first = server.submit()["id"]
+    store_checkpoints(server, first, steps, 1)
+    retry = retry_job(server, first, {"checkpoint.storage": str(tmp_path / "scratch")})
+    assert retry.parent_url == (f"{server.control.roots.jobs}/{first}" if steps else None)
+
+
+def test_a_job_is_refused_when_no_uid_is_left(server: Running) -> None:
+    assert choose_user(server, store_job(server, user="ann", project="a")).refusal is None
+    assert "project_uids" in choose_user(server, store_job(server, user="ann", project="b")).refusal
+
+
+@pytest.mark.parametrize("text", ["0-100", "6000-5000", "60000-70000", "5000", "70000-4294967295"])
+def test_a_dangerous_range_is_refused(tmp_path: Path, text: str) -> None:
+    with pytest.raises(SettingsError, match=r"project_uids.*FIRST-LAST"):
+        load(tmp_path, project_uids=text)

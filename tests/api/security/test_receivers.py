@@ -1,0 +1,213 @@
+"""Notices reach real receivers: webhooks that verify signatures, a mail server and a chat. URLs stay secret."""
+
+from __future__ import annotations
+
+import email
+import email.policy
+import io
+import json
+import logging
+import socket
+import sys
+from collections.abc import Iterator
+from concurrent import futures
+from typing import Any
+
+import pytest
+from aiosmtpd.controller import Controller
+from cryptography.fernet import Fernet
+from standardwebhooks import Webhook, WebhookVerificationError
+
+from keepstep import Client
+from keepstep.client import ApiError
+from orchestrator.adapters.vault import FernetVault
+from orchestrator.core.lifecycle.decision import JobDecision
+from orchestrator.core.model.states import JobState
+from orchestrator.core.nodes.plan import NodePlan
+from orchestrator.core.nodes.records import NodeEvent
+from orchestrator.services.notifications import receivers
+from orchestrator.services.notifications.dispatcher import Courier
+from orchestrator.services.notifications.receivers import Targets
+from tests.api.cli.calls import keepstep
+from tests.api.conftest import Running
+from tests.api.monitoring import Receiver, receiving
+from tests.api.security.conftest import Team
+from tests.simulation.clock import SimClock
+
+
+class Post:
+    """A server's courier with a clock that the test moves, and a receiver."""
+
+    def __init__(self, server: Running, receiver: Receiver) -> None:
+        self.server, self.receiver, self.clock = server, receiver, SimClock(server.control.clock.now())
+        self.place = f"127.0.0.1:{receiver.server_port}/hush"
+        self.restart(server.control.targets._vault)
+
+    def restart(self, vault: FernetVault) -> None:
+        outbox, leadership = self.server.control.store.outbox, self.server.control.leadership
+        self.courier = Courier(outbox, Targets(outbox, vault, self.clock, None), self.clock, leadership.require)
+
+    def fail(self, **spec: Any) -> str:
+        control = self.server.control
+        failing = JobDecision(control.store.job(self.server.submit(**spec)["id"]), None, self.clock.now())
+        failing.job_is(JobState.FAILED, "UserError", "private output")
+        return control.store.save_step(failing.step(), control.leadership.require()).id
+
+    def deliver(self, after_s: float = 0.0) -> dict[str, Any]:
+        """Return the targets afterwards, by name."""
+        self.clock.at += after_s
+        assert not futures.wait(self.courier.once(), 20).not_done
+        return {target["name"]: target for target in self.server.http.get("/api/v1/targets").json()["items"]}
+
+
+@pytest.fixture
+def post(server: Running, caplog: pytest.LogCaptureFixture) -> Iterator[Post]:
+    caplog.set_level(logging.DEBUG)
+    log = logging.StreamHandler(io.StringIO())  # at the root, as in a server; pytest's own also reads loggers that do not propagate
+    logging.root.addHandler(log)
+    with receiving() as receiver:
+        yield Post(server, receiver)
+    logging.root.removeHandler(log)
+    assert [line for line in log.stream.getvalue().splitlines() if "hush" in line] == []
+    assert "hush" not in server.http.get("/api/v1/audit").text + server.http.get("/api/v1/targets").text
+    assert not any(b"hush" in file.read_bytes() or b"whsec_" in file.read_bytes() for file in server.state_dir.glob("keepstep.db*"))
+
+
+def test_a_webhook_is_signed_and_repeated_with_the_same_id(post: Post) -> None:
+    Client().set_project("vision")
+    secret = Client().add_target("hook", "vision", f"http://{post.place}")["secret"]
+    job, _ = post.fail(project="vision"), post.fail()
+    post.receiver.status = 503
+    failed = post.deliver()["hook"]
+    assert (failed["failing"], failed["waiting"], failed["last_error"]) == (True, 1, "the receiver answered with status 503")
+    post.receiver.status = 204
+    post.restart(post.server.control.targets._vault)
+    assert post.deliver(3)["hook"] == failed
+    healed = post.deliver(1)["hook"]
+    assert healed == failed | {"failing": False, "waiting": 0, "last_sent_at": healed["last_sent_at"]}
+    first, second = (Webhook(secret).verify(body, headers) | {"message": headers["webhook-id"]} for body, headers in post.receiver.requests)
+    assert first == second
+    assert (first["event"], first["job_id"], first["project"]) == ("JobFailed", job, "vision")
+    body, headers = post.receiver.requests[0]
+    with pytest.raises(WebhookVerificationError):
+        Webhook(secret).verify(body.replace(b"failed", b"worked"), headers)
+
+
+def test_a_switch_that_fails_twice_sends_one_message(post: Post) -> None:
+    Client().add_target("hook", "*", f"http://{post.place}")
+    control, names = post.server.control, [f"gpu-{number}" for number in range(14)]
+    for _ in range(2):
+        for part in (names[:5], names[5:]):
+            losses = [NodeEvent(name, post.clock.now(), "NodeLost", "it left") for name in part]
+            control.store.nodes.save(NodePlan(events=losses), control.leadership.require())
+            post.deliver(10)
+        assert post.deliver(3600)["hook"]["waiting"] == 0
+        post.restart(control.targets._vault)
+    (message,) = post.receiver.received
+    assert [message["node"], *message["others"]] == names
+    assert "NodeLost also for 13 more: gpu-1, " in message["text"]
+
+
+def test_a_silent_target_delays_no_other(post: Post, monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        Client().add_target("a-silent", "*", f"http://127.0.0.1:{silent.getsockname()[1]}/hush")
+        Client().add_target("b-sound", "*", f"http://{post.place}")
+        post.fail()
+        stuck, sound = post.courier.once()
+        sound.result(5)
+        post.fail()
+        post.deliver()
+        assert (len(post.receiver.received), stuck.done()) == (2, False)
+        monkeypatch.setattr(receivers, "SEND_S", 0.05)
+        assert Client().test_target("a-silent") == {"sent": False, "error": "the receiver did not finish its answer within 0.05 s"}
+    stuck.result(5)
+    assert post.deliver()["a-silent"]["last_error"].startswith("the receiver cannot be reached")
+
+
+def test_a_lost_key_and_dropped_notices_are_shown(post: Post) -> None:
+    Client().add_target("hook", "*", f"http://{post.place}")
+    post.restart(FernetVault(lambda _: [Fernet.generate_key().decode()]))
+    post.fail()
+    assert post.deliver()["hook"]["waiting"] == 1
+    late = post.deliver(86401)["hook"]
+    assert (late["waiting"], late["dropped"], post.receiver.received) == (0, 1, [])
+    assert "cannot be decrypted" in late["last_error"]
+
+
+class Mailbox:
+    def __init__(self) -> None:
+        self.answer, self.mails = "250 OK", []
+
+    async def handle_DATA(self, server: object, session: object, envelope: Any) -> str:
+        self.mails.append(email.message_from_bytes(envelope.content, policy=email.policy.default))
+        return self.answer
+
+
+@pytest.mark.slow
+def test_mail_and_chat(post: Post) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    client, mailbox = Client(), Mailbox()
+    logging.getLogger("mail.log").setLevel(logging.ERROR)  # the receiver's own
+    smtp = Controller(mailbox, hostname="127.0.0.1", port=port, server_hostname="mail")
+    smtp.start()
+    try:
+        assert client.add_target("mail", "default", f"mailto://127.0.0.1:{port}?from=ks@example.com&to=hush@example.com")["secret"] is None
+        client.add_target("chat", "default", f"mmost://{post.place}")
+        job = post.fail(name="<!here> @all")
+        assert [target["last_error"] for target in post.deliver().values()] == ["", ""]
+        mailbox.answer, post.receiver.status = "550 hush", 403
+        assert client.test_target("mail")["error"].startswith("the mail server answered with code 550")
+        assert client.test_target("chat")["error"] == "the service answered with status 403"
+    finally:
+        smtp.stop()
+    assert "cannot be reached" in client.test_target("mail")["error"]
+    mail = mailbox.mails[0]
+    assert (mail["To"], mail["Subject"]) == ("hush@example.com", "KeepStep: Job <!here> @all failed with the reason UserError")
+    assert (mail.get_content_type(), job in mail.get_content()) == ("text/plain", True)
+    assert post.receiver.received[0]["text"] == f"Job ‹!here› @\u200ball failed with the reason UserError. See `keepstep get {job}`."
+
+
+def test_bad_targets_are_refused_without_their_url(post: Post, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refusal(**fields: Any) -> str:
+        with pytest.raises(ApiError) as caught:
+            Client().add_target(**{"name": "new", "project": "default", "url": "https://example.com/hush"} | fields)
+        assert "hush" not in json.dumps(caught.value.problem)
+        return " ".join([caught.value.code, *(f"{error['field']}: {error['message']}" for error in caught.value.problem["errors"])])
+
+    Client().add_target("old", "*", "https://example.com/hush")
+    for url, words in {
+        "syslog://hush": "must start with one of https://",
+        "slack://a/b/hush?template=/etc/passwd": "option 1 is not allowed",
+        "discord://hush": "is not a valid discord:// URL",
+        "https://host:hush/": "has no valid host and port",
+        "mailto://hush.example.com?from=k@example.com&to=a@example.com,b@example.com": "names 2 recipients",
+    }.items():
+        assert refusal(url=url).startswith(f"bad_target url: {words}")
+    assert refusal(url=["https://hush"]).startswith("invalid_input url:")
+    assert refusal(name="old") == "target_exists"
+    assert refusal(name="webhook_url").startswith("bad_target name:")
+    assert refusal(project="nowhere").startswith("project_not_found project:")
+    assert "JobFailed" in refusal(events=["Failed"])
+    assert refusal(events=["NoNodeLeft"]).startswith("bad_target events:")
+    monkeypatch.setitem(sys.modules, "apprise", None)
+    assert "pip install 'keepstep[notices]'" in refusal(url="mmost://example.com/hush")
+
+
+def test_an_operator_uses_the_commands(post: Post, team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    team.add("olga", "operator")
+    monkeypatch.setenv("KEEPSTEP_TOKEN", team.tokens["olga"])
+    monkeypatch.setattr(sys, "stdin", io.StringIO(f"http://{post.place}\n"))
+    secret = json.loads(keepstep("target", "add", "hook", "--project", "default", "--json").stdout)["secret"]
+    assert keepstep("target", "test", "hook").stdout == "Target hook accepted the test notice.\n"
+    assert Webhook(secret).verify(*post.receiver.requests[0])["event"] == "Test"
+    assert json.loads(keepstep("target", "set", "hook", "--event", "JobSucceeded", "--json").stdout)["events"] == ["JobSucceeded"]
+    post.fail()
+    assert post.deliver()["hook"]["waiting"] == len(post.receiver.received) - 1 == 0
+    post.receiver.status = 400
+    assert keepstep("target", "test", "hook", "--json").returncode == 1
+    assert all(words in keepstep("target", "list").stdout for words in ("failing", "hook last failed at", "status 400"))
+    assert keepstep("target", "remove", "hook").returncode == 0
+    assert json.loads(keepstep("target", "list", "--json").stdout)["items"] == []
+    entries = [(entry["action"], entry["target"], entry["project"]) for entry in team.audit(user="olga")]
+    assert entries == [(f"Target{verb}", "hook", "default") for verb in ("Add", "Test", "Set", "Test", "Remove")]

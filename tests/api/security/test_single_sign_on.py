@@ -1,0 +1,148 @@
+"""OpenID Connect against a real local provider, and TLS with a real certificate."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import httpx
+import pytest
+import trustme
+from fastapi import FastAPI
+
+from api import server_record
+from api.http import connections
+from api.security.single_sign_on import Provider
+from api.server.serve import Server, _listening, _tls
+from keepstep.client import Client
+from keepstep.client.errors import SettingsError
+from orchestrator.settings import load
+from tests.api.conftest import NoCluster, serving
+from tests.api.security.conftest import Team
+
+
+@pytest.fixture(scope="module")
+def issuer() -> Iterator[str]:
+    from oidc_provider_mock import User, run_server_in_thread
+
+    claims = {
+        "ann": {"email": "Ann@example.com", "email_verified": True},
+        "forger": {"email": "ann@example.com", "email_verified": False},
+        "silent": {"email": "ann@example.com"},
+        "stranger": {"email": "stranger@example.com", "email_verified": True},
+        "admin": {"email": "admin"},
+    }
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("AUTHLIB_INSECURE_TRANSPORT", "1")
+        patch.setenv("NO_PROXY", "localhost")
+        with run_server_in_thread(require_nonce=True, user_claims=[User(sub=sub, claims=one) for sub, one in claims.items()]) as provider:
+            yield f"http://localhost:{provider.server_port}"
+
+
+@pytest.fixture
+def team(tmp_path: Path, upgraded: Path, issuer: str, prompt_refusals: None) -> Iterator[Team]:
+    provider = Provider(load(tmp_path, oidc_issuer=issuer, oidc_client_id="keepstep", oidc_client_secret="secret"))
+    with serving(tmp_path, upgraded, NoCluster(), provider) as server, ExitStack() as stack:
+        (team := Team(server, stack)).add("ann@example.com", "submitter", "vision")
+        yield team
+
+
+def way_back(browser: httpx.Client, sub: str) -> str:
+    """Sign in at the provider, and return where it sends the browser."""
+    there = browser.get("/login/sso", params={"next": "/projects"}).headers["location"]
+    assert "code_challenge=" in there
+    return httpx.post(there, data={"sub": sub}, trust_env=False, verify=False).headers["location"]
+
+
+@pytest.mark.slow
+def test_a_known_user_signs_in_and_can_be_revoked(team: Team) -> None:
+    browser = team.browser()
+    assert "/login/sso" in browser.get("/login").text
+    assert browser.get(way_back(browser, "ann")).headers["location"] == "/projects"
+    assert browser.get("/api/v1/me").json() == {"name": "ann@example.com", "role": "submitter", "projects": ["vision"]}
+    (login,) = team.audit(action="Login")
+    team.server.http.delete(f"/api/v1/tokens/{login['token_id']}").raise_for_status()
+    assert browser.get("/jobs").status_code == 303
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sub", "why"),
+    [("forger", "has not verified"), ("silent", "has not verified"), ("stranger", "has no user stranger@"), ("admin", "no email address")],
+)
+def test_others_learn_why_not(team: Team, sub: str, why: str) -> None:
+    browser = team.browser()
+    answer = browser.get(way_back(browser, sub))
+    assert (answer.status_code, why in answer.text, browser.get("/jobs").status_code) == (403, True, 303)
+    assert why in str(team.audit(action="LoginFailed")[0]["detail"])
+
+
+@pytest.mark.slow
+def test_the_providers_answer_works_only_in_the_browser_that_asked(team: Team) -> None:
+    victim = team.browser()
+    victim.get("/login/sso")
+    assert victim.get(way_back(team.browser(), "ann")).status_code == 403
+
+
+@pytest.mark.slow
+def test_only_the_provider_can_put_its_error_on_the_login_page(team: Team) -> None:
+    browser = team.browser()
+    state = httpx.URL(browser.get("/login/sso").headers["location"]).params["state"]
+    error = {"error": "denied", "error_description": "ask the help desk"}
+    assert "help desk" not in browser.get("/login/sso/callback", params=error | {"state": "guessed"}).text
+    assert "help desk" in browser.get("/login/sso/callback", params=error | {"state": state}).text
+
+
+@pytest.mark.slow
+def test_a_stranger_cannot_keep_the_server_busy_with_loading_certificates(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    browser, loads = team.browser(), []
+    monkeypatch.setenv("SSL_CERT_FILE", "authorities.pem")
+    monkeypatch.setattr(ssl.SSLContext, "load_verify_locations", lambda *arguments: loads.append(arguments))
+    assert (browser.get("/login/sso").status_code, loads) == (302, [])
+
+
+def test_the_server_serves_tls_and_clients_check_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    authority.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(tmp_path / "server.pem")
+    with pytest.raises(SettingsError, match="tls_certificate: cannot be used with its key"):
+        _tls(load(tmp_path, tls_certificate=tmp_path / "ca.pem"))
+    settings, app, up = load(tmp_path, port=0, tls_certificate=tmp_path / "server.pem"), FastAPI(), threading.Event()
+    app.get("/api/v1/me")(lambda: {"name": "ann"})
+    server = Server(connections.config(app, timeout_graceful_shutdown=1, **_tls(settings)), up.set)
+    with _listening(settings) as listener:
+        port = listener.getsockname()[1]
+        (thread := threading.Thread(target=lambda: asyncio.run(server.serve(sockets=[listener])))).start()
+        try:
+            assert up.wait(20)
+            with pytest.raises(SettingsError, match="set SSL_CERT_FILE"):
+                Client(f"https://localhost:{port}", "token").me()
+            with server_record.announced(tmp_path, f"https://127.0.0.1:{port}", "token", certificate=str(tmp_path / "server.pem")):
+                assert Client(state_dir=tmp_path).me()["name"] == "ann"
+            monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+            assert Client(f"https://localhost:{port}", "token").me()["name"] == "ann"
+        finally:
+            server.should_exit = True
+            thread.join(60)
+
+
+def test_abandoned_sign_ins_cannot_take_all_file_descriptors(tmp_path: Path, upgraded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+    monkeypatch.setattr(connections, "most", lambda: 8)
+    with ExitStack() as stack:
+        silent = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        silent.settimeout(30)
+        issuer = f"http://127.0.0.1:{silent.getsockname()[1]}"
+        provider = Provider(load(tmp_path, oidc_issuer=issuer, oidc_client_id="keepstep", oidc_client_secret="secret"))
+        server = stack.enter_context(serving(tmp_path, upgraded, NoCluster(), provider))
+        for _ in range(4):
+            with socket.create_connection(("127.0.0.1", server.http.base_url.port or 0)) as stranger:
+                stranger.sendall(b"GET /login/sso HTTP/1.1\r\nHost: a\r\n\r\n")
+                stack.enter_context(silent.accept()[0])
+        for path in ("/login/sso", "/login/sso/callback"):
+            assert "many sign-ins are waiting" in server.http.get(path).text

@@ -1,0 +1,267 @@
+"""One user cannot fill the server's connections, threads, queue, storage or audit log."""
+
+from __future__ import annotations
+
+import io
+import select
+import socket
+import threading
+import time
+import zipfile
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from hashlib import sha256
+from typing import Any
+
+import httpx
+import pytest
+from sqlalchemy import update
+
+from api.http import connections, threads
+from keepstep.client.transfer.upload_manifest import Manifest, checksum, upload_id
+from orchestrator.adapters.db.engine import writing
+from orchestrator.adapters.db.tables import JOBS
+from tests.api.conftest import TOKEN, Running
+from tests.api.security.conftest import Team
+from workers.contract.messages import CheckpointRecord
+
+KB_IN_GB = 1e-6
+
+
+def set_limits(server: Running, **limits: Any) -> None:
+    server.control.submission.user_limits = replace(server.control.user_limits, **limits)
+
+
+def set_state(server: Running, job_id: str, state: str) -> None:
+    with writing(server.control.store._engine) as connection:
+        connection.execute(update(JOBS).where(JOBS.c.id == job_id).values(state=state))
+
+
+class HeldConnections:
+    """Connections that stay open after their request."""
+
+    def __init__(self, server: Running, stack: ExitStack) -> None:
+        self._server = server
+        self._stack = stack
+        self._events = f"/api/v1/jobs/{server.submit()['id']}/events"
+        self.sockets: list[socket.socket] = []
+
+    def send(self, text: str) -> socket.socket:
+        client = self._stack.enter_context(self._server.connection())
+        self.sockets.append(client)
+        client.sendall(text.encode())
+        return client
+
+    def get(self, token: str, path: str) -> int | None:
+        """Return the status; None if the server closes the connection."""
+        try:
+            client = self.send(f"GET {path} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token}\r\nAccept: text/event-stream\r\n\r\n")
+            return int(client.recv(12)[-3:])
+        except (ConnectionError, ValueError):
+            return None
+
+    def follow(self, token: str) -> int | None:
+        return self.get(token, self._events)
+
+
+@pytest.fixture
+def held(server: Running) -> Iterator[HeldConnections]:
+    with ExitStack() as stack:
+        yield HeldConnections(server, stack)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("viewers", [1, 25])
+def test_health_checks_and_admins_get_into_a_full_server(
+    team: Team, held: HeldConnections, monkeypatch: pytest.MonkeyPatch, viewers: int
+) -> None:
+    monkeypatch.setattr(connections, "most", lambda: 20)
+    team.add("boss", "admin")
+    for number in range(viewers):
+        team.add(f"viewer{number}", "viewer", "default")
+    statuses = [held.follow(team.tokens[f"viewer{number % viewers}"]) for number in range(25)]
+    for _ in range(25):
+        held.send("GET / HTTP/1.1\r\nHost: ")
+    assert held.get("", "/healthz") == 200
+    assert held.follow(TOKEN) == 200
+    assert held.follow(team.tokens["boss"]) == 200
+    assert set(statuses) == {200, 503}
+
+
+def test_one_user_leaves_connections_for_the_others(team: Team, held: HeldConnections, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "most", lambda: 12)
+    team.add("ann", "viewer", "default")
+    team.add("bob", "viewer", "default")
+    for _ in range(12):
+        held.follow(team.tokens["ann"])
+    assert held.follow(team.tokens["bob"]) == 200
+
+
+def test_idle_connections_of_a_user_give_way(team: Team, held: HeldConnections, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "most", lambda: 10)
+    team.add("ann", "viewer", "default")
+    assert [held.get(team.tokens["ann"], "/version") for _ in range(15)] == [200] * 15
+
+
+def test_connections_count_across_tokens_until_they_close(server: Running, team: Team, held: HeldConnections) -> None:
+    set_limits(server, connections=2)
+    ann = team.add("ann", "viewer", "default")
+    second_token = ann.post("/tokens", json={"name": "second"}).json()["token"]
+    assert [held.follow(token) for token in (team.tokens["ann"], second_token, TOKEN, TOKEN, TOKEN)] == [200] * 5
+    refusal = ann.get("/jobs").json()
+    assert (refusal["status"], refusal["code"]) == (429, "too_many_connections")
+    assert "user_connections" in refusal["detail"]
+    held.sockets[0].close()
+    while ann.get("/jobs").status_code != 200:
+        time.sleep(0.01)
+
+
+def test_the_open_requests_of_a_user_share_a_memory_limit(team: Team, held: HeldConnections, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("api.http.request_limits.USER_MEMORY", 1000)
+    ann = team.add("ann", "submitter", "default")
+    bob = team.add("bob", "submitter", "default")
+    path = f"/uploads/a-{'0' * 16}"
+    head = f"PUT /api/v1{path} HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Bearer {team.tokens['ann']}\r\nContent-Length: 900\r\n\r\n"
+    for _ in range(2):
+        held.send(head + "x" * 600)
+    (refused,), _, _ = select.select(held.sockets, [], [], 25)
+    assert refused.recv(12) == b"HTTP/1.1 503"
+    assert "run fewer at once" in ann.post("/jobs/plan", content=bytes(600)).json()["detail"]
+    assert bob.put(path, content=bytes(600)).status_code == 422
+    for client in held.sockets:
+        client.close()
+    while ann.put(path, content=bytes(1000)).status_code != 422:
+        time.sleep(0.01)
+
+
+def test_admins_do_not_wait_for_the_threads_of_users(server: Running, team: Team) -> None:
+    ann = team.add("ann", "submitter", "default")
+    path = f"/bundles/{'0' * 64}"
+    release = threading.Event()
+    try:
+        for _ in range(threads.THREADS):
+            threads.BUNDLES._pool.submit(release.wait)
+        assert server.http.head(f"/api/v1{path}").status_code == 404
+        with pytest.raises(httpx.ReadTimeout):
+            ann.head(path, timeout=0.2)
+    finally:
+        release.set()
+
+
+@pytest.mark.slow
+def test_refused_changes_cannot_fill_the_audit_log(server: Running, team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("api.http.request_limits.WINDOW_S", 3600.0)
+    ann = team.add("ann", "submitter", "default")
+    bob = team.add("bob", "submitter", "default")
+    job_id = ann.post("/jobs", json=server.spec()).json()["id"]
+    assert [ann.post("/jobs", json={}).status_code for _ in range(105)] == [422] * 100 + [429] * 5
+    assert [entry["status"] for entry in team.audit(user="ann")] == [201] + [422] * 100 + [429]
+    assert ann.post(f"/jobs/{job_id}/cancel").is_success
+    assert bob.post("/jobs", json=server.spec()).is_success
+
+
+def test_waiting_jobs_are_limited(server: Running, team: Team) -> None:
+    set_limits(server, waiting_jobs=1)
+    ann = team.add("ann", "submitter", "default")
+    key = {"Idempotency-Key": "first"}
+    first = ann.post("/jobs", json=server.spec(), headers=key).json()["id"]
+    assert "would have 2 waiting jobs, and the limit is 1" in ann.post("/jobs", json=server.spec()).json()["detail"]
+    assert ann.post("/jobs", json=server.spec(), headers=key).json()["id"] == first
+    assert team.add("bob", "submitter", "default").post("/jobs", json=server.spec()).status_code == 201
+    server.submit()
+    server.submit()
+    set_state(server, first, "SUSPENDED")
+    assert ann.post("/jobs", json=server.spec()).json()["code"] == "too_many_jobs"
+    set_state(server, first, "RUNNING")
+    assert ann.post("/jobs", json=server.spec()).status_code == 201
+    set_state(server, first, "FAILED")
+    assert ann.post(f"/jobs/{first}/retry").json()["code"] == "too_many_jobs"
+
+
+def test_sets_count_with_their_parallel_members(server: Running, team: Team) -> None:
+    ann = team.add("ann", "submitter", "default")
+    sweep = server.spec(sweep={"parameters": {"A": {"range": [1, 20_000]}}, "max_parallel": 1000})
+    assert [ann.post("/jobs", json=sweep).status_code for _ in range(6)] == [201] * 5 + [409]
+    assert ann.post("/jobs", json=server.spec(study={"kind": "resume"})).json()["code"] == "too_many_jobs"
+
+
+def announce(client: httpx.Client, data: bytes) -> httpx.Response:
+    manifest = Manifest({"a": len(data)}, len(data), [checksum(data)]).encode()
+    return client.put(f"/uploads/{upload_id('a', manifest)}", content=manifest)
+
+
+def send_part(client: httpx.Client, upload: str, data: bytes) -> httpx.Response:
+    return client.put(f"/uploads/{upload}/parts/{checksum(data)}", content=data)
+
+
+def test_uploads_count_until_they_are_deleted(server: Running, team: Team) -> None:
+    set_limits(server, storage_gb=100 * KB_IN_GB)
+    ann = team.add("ann", "submitter", "default")
+    first, second = b"1" * 60_000, b"2" * 60_000
+    upload = announce(ann, first).json()["upload"]["id"]
+    send_part(ann, upload, first).raise_for_status()
+    assert announce(ann, first).json()["missing"] == []
+    assert announce(ann, second).json()["code"] == "storage_limit"
+    assert announce(team.add("boss", "admin"), first + second).is_success
+    ann.delete(f"/uploads/{upload}").raise_for_status()
+    assert announce(ann, second).is_success
+
+
+def test_data_that_is_sent_again_counts_once(server: Running, team: Team) -> None:
+    set_limits(server, storage_gb=100 * KB_IN_GB)
+    data = b"1" * 40_000
+    for name in ("ann", "bob"):
+        user = team.add(name, "submitter", "default")
+        upload = announce(user, data).json()["upload"]["id"]
+        for _ in range(2):
+            send_part(user, upload, data).raise_for_status()
+        assert announce(user, data).json()["missing"] == []
+        assert announce(user, b"2" * 50_000).is_success
+
+
+def test_parts_count_whatever_the_manifest_says(server: Running, team: Team) -> None:
+    set_limits(server, storage_gb=100 * KB_IN_GB)
+    ann = team.add("ann", "submitter", "default")
+    upload = announce(ann, b"x").json()["upload"]["id"]
+    send_part(ann, upload, b"1" * 60_000).raise_for_status()
+    assert send_part(ann, upload, b"2" * 60_000).json()["code"] == "storage_limit"
+    announce(ann, b"x").raise_for_status()
+    assert send_part(ann, upload, b"2" * 60_000).json()["code"] == "storage_limit"
+
+
+def pack(content: bytes) -> bytes:
+    packed = io.BytesIO()
+    with zipfile.ZipFile(packed, "w") as archive:
+        archive.writestr("data", content)
+    return packed.getvalue()
+
+
+def test_code_counts_however_it_arrives(server: Running, team: Team) -> None:
+    set_limits(server, storage_gb=100 * KB_IN_GB)
+    ann = team.add("ann", "submitter", "default")
+    first, second = pack(b"1" * 60_000), pack(b"2" * 60_000)
+    spec = b"{framework: plain, command: [ls]}"
+    for _ in range(2):
+        assert ann.post("/jobs", files={"spec": spec, "code": first}).status_code == 201
+    assert ann.post("/jobs", files={"spec": spec, "code": second}).json()["code"] == "storage_limit"
+    assert ann.put(f"/bundles/{sha256(second).hexdigest()}", content=second).json()["code"] == "storage_limit"
+    assert not server.control.bundles.exists(sha256(second).hexdigest())
+
+
+def test_checkpoints_above_the_limit_refuse_only_new_work(server: Running, team: Team) -> None:
+    ann = team.add("ann", "submitter", "default")
+    job_id = ann.post("/jobs", json=server.spec()).json()["id"]
+    records = [
+        CheckpointRecord(
+            job_id=job_id, attempt=1, generation=0, step=step, url=f"/c/{step}", bytes=6 * 10**12, files=1, world_size=1,
+            committed_at=1.0, write_seconds=1.0,
+        )
+        for step in (1, 2)
+    ]  # fmt: skip
+    server.control.store.relist(job_id, records, [])
+    assert ann.post("/jobs", json=server.spec()).status_code == 409
+    assert "12000 GB" in announce(ann, b"x").json()["detail"]
+    assert ann.get(f"/jobs/{job_id}").json()["state"] == "PENDING"
+    server.control.store.relist(job_id, [], [records[0].url])
+    assert ann.post("/jobs", json=server.spec()).status_code == 201

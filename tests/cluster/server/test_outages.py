@@ -1,0 +1,163 @@
+"""The database, or the way to Ray, goes away under running jobs: they train and recover, and when it is back the record is as if it had
+never been away."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime
+
+import httpx
+import psutil
+import pytest
+
+from orchestrator.adapters.ray.cluster import cluster_processes, embedded_cluster
+from tests.cluster.conftest import Job, Server, kill, running, wait_for
+from tests.machine_speed import stretch_by_load
+from tests.orchestrator.adapters.db.conftest import PostgresServer
+
+pytestmark = pytest.mark.cluster
+MARK_S = 12.0  # the longest that a look waits for an answer, and some
+
+
+@pytest.fixture(scope="module")
+def own_server(postgres: PostgresServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    with running(tmp_path_factory.mktemp("outages"), KEEPSTEP_DATABASE_URL=postgres.new_database()) as server:
+        yield server
+
+
+def unix(at: str) -> float:
+    return datetime.fromisoformat(at).timestamp()
+
+
+def assert_unavailable(server: Server, job: Job) -> None:
+    """Reads and writes are refused alike, in words that help; the server itself lives."""
+    for answer in (server.http.get(f"/api/v1/jobs/{job.id}"), server.post(f"/jobs/{job.id}/cancel")):
+        assert (answer.status_code, answer.headers["content-type"]) == (503, "application/problem+json"), answer.text
+        problem = answer.json()
+        assert (problem["status"], problem["code"]) == (503, "unavailable")
+        assert problem["detail"].startswith("database: ")
+        assert "running jobs continue" in problem["detail"]
+        assert "try again" in problem["detail"]
+        assert int(answer.headers["retry-after"]) > 0
+    ready = server.http.get("/readyz")
+    assert (ready.status_code, ready.json()["detail"]) == (503, "the database does not respond")
+    assert server.http.get("/healthz").status_code == 200
+    assert "keepstep_database_failures_total" in server.http.get("/metrics").raise_for_status().text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outage_s", [8, pytest.param(1, marks=pytest.mark.exhaustive), pytest.param(60, marks=pytest.mark.exhaustive)])
+def test_jobs_outlive_their_database_and_the_record_is_whole(own_server: Server, postgres: PostgresServer, outage_s: int) -> None:
+    trains = own_server.training(checkpoint={"every_steps": 20})
+    ends = own_server.counting()
+    trains.wait_step(10)
+    wait_for("both ranks count", lambda: ends.steps(0) and ends.steps(1))
+    victim, before = trains.pid(1), len(trains.noted(1))
+
+    postgres.stop()
+    stopped_at = time.time()
+    try:
+        killed_at = kill(victim)
+        (ends.home / "work" / "enough").touch()
+        if outage_s > 1:
+            assert_unavailable(own_server, trains)
+            wait_for("the killed rank trains again", lambda: len(trains.noted(1)) > before + 10, 20)
+            wait_for("the other job has ended", lambda: not ends.processes() or "finished" in ends.log(1), 20)
+        while time.time() < stopped_at + outage_s:
+            made = len(trains.noted(0))
+            wait_for("training goes on", lambda made=made: len(trains.noted(0)) > made, 5)
+    finally:
+        postgres.start()
+    started_at = time.time()
+
+    wait_for("the loop goes on by itself", lambda: ready(own_server), 15)
+    incident = trains.recovered(1)
+    assert (incident["cause"], incident["signal"], incident["blamed_rank"]) == ("signal", 9, 1)
+    assert killed_at - 0.1 <= unix(incident["at"]) <= killed_at + stretch_by_load(2)
+    assert incident["restored_from"] == "memory"
+    ended = ends.wait(20)
+    assert (ended["state"], ended["attempt"], ended["restarts"]) == ("SUCCEEDED", 1, 0)
+    assert stopped_at - 0.5 <= unix(ended["ended_at"]) <= (started_at if outage_s > 1 else started_at + stretch_by_load(2))
+    assert [(r["exit_code"], r["signal"]) for r in ends.items("ranks")] == [(0, None)] * 2
+    reasons = trains.reasons()
+    assert reasons.count("Failure") == reasons.count("Recovered") == 1
+    assert "Unreachable" not in reasons + ends.reasons()
+
+    trains.let_finish()
+    final = trains.wait()
+    assert (final["state"], final["attempt"], final["restarts"]) == ("SUCCEEDED", 1, 1)
+    assert final["step"] in {c["step"] for c in trains.items("checkpoints")}
+    assert set(trains.noted(0)) == set(range(1, final["step"] + 1))
+    for job in (trains, ends):
+        job.assert_nothing_left()
+
+
+def goes_on(job: Job, until: float) -> None:
+    while time.time() < until:
+        made = len(job.noted(0))
+        wait_for("training goes on", lambda made=made: len(job.noted(0)) > made, 5)
+
+
+@pytest.mark.parametrize(("seconds", "replaced"), [(12, False), (90, True)])
+@pytest.mark.exhaustive
+def test_a_job_that_cannot_be_seen_is_marked_and_left_alone(own_server: Server, seconds: int, replaced: bool) -> None:
+    """The process by which the server sees groups stands still; the groups do not need it."""
+    job = own_server.training(checkpoint={"every_steps": 20})
+    job.wait_step(10)
+    assert own_server.process is not None
+    below = psutil.Process(own_server.process.pid).children()
+    (process,) = [p for p in below if "orchestrator.adapters.ray.driver.program" in p.cmdline()]
+    first, victim = job.get(), job.pid(1)
+    process.suspend()
+    blind_at = time.time()
+    try:
+        marked = wait_for("it is marked", lambda: (now := job.get())["unreachable_since"] and now, MARK_S)
+        assert (marked["state"], marked["attempt"]) == ("RUNNING", 1)
+        kill(victim)
+        before = len(job.noted(1))
+        wait_for("the killed rank trains again", lambda: len(job.noted(1)) > before + 10, 20)
+        wait_for("the job reports it", lambda: job.get()["reason"] == "Unreachable", 25)
+        goes_on(job, blind_at + seconds)
+        assert (job.get()["unreachable_since"] is None) is replaced
+        assert process.is_running() is not replaced
+    finally:
+        with suppress(psutil.NoSuchProcess):
+            process.resume()
+    job.recovered(1)
+    back = wait_for("it is seen again", lambda: (now := job.get())["unreachable_since"] is None and now, 20)
+    assert (back["state"], back["attempt"], back["restarts"], first["restarts"]) == ("RUNNING", 1, 1, 0)
+    job.let_finish()
+    assert job.wait()["state"] == "SUCCEEDED"
+    job.assert_nothing_left()
+
+
+@pytest.mark.exhaustive
+def test_a_job_is_seen_and_recovers_while_rays_control_service_stands_still(own_server: Server) -> None:
+    job = own_server.training(checkpoint={"every_steps": 20})
+    job.wait_step(10)
+    victim, cluster = job.pid(1), embedded_cluster.find(own_server.state_dir)
+    assert cluster is not None
+    service = cluster_processes.find_head(cluster)["gcs_server"]
+    service.suspend()
+    still_since = time.time()
+    try:
+        kill(victim)
+        job.recovered(1)
+        goes_on(job, still_since + 40)
+        job.wait_step(job.get()["step"] + 1)
+        now = job.get()
+    finally:
+        service.resume()
+    assert (now["state"], now["unreachable_since"], now["attempt"]) == ("RUNNING", None, 1)
+    job.let_finish()
+    assert job.wait()["state"] == "SUCCEEDED"
+    job.assert_nothing_left()
+
+
+def ready(server: Server) -> bool:
+    try:
+        return server.http.get("/readyz").status_code == 200
+    except httpx.HTTPError:
+        return False

@@ -1,0 +1,173 @@
+"""Loops as tutorials write them: work between epochs, and lists and arrays that change in place."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from keepstep.data import Batches
+from keepstep.run import Run
+from keepstep.snapshot.formats.slots import holdings, pinned_steps
+from orchestrator.core.experiments.studies.resume import pauses
+from tests.keepstep.dataloading.prefetchers import delayed, threaded
+from tests.keepstep.local_runs import note_texts, plain_run, resumed_run
+
+
+class Died(Exception):
+    pass
+
+
+def epochs(run: Run, dies_after: int = 0, batch_size: int = 2, stops_after: int = 0) -> list[Any]:
+    """Three epochs of six samples. The rate halves after each."""
+    data, seen, rate = Batches(6, batch_size), [], np.ones(1)
+    run.restore(data=data, seen=seen, rate=rate)
+    for _ in range(data.epoch, 3):
+        for batch in data:
+            seen.append((batch * rate).tolist())
+            run._session.stop.requested |= run.steps + 1 == stops_after
+            run.step()
+            if run.steps == dies_after:
+                raise Died
+            if run.should_stop:
+                return seen
+        rate /= 2
+    return seen
+
+
+def newest(shm: Path) -> int:
+    return max(held.step for held in holdings(shm, [0], verify=False))
+
+
+def break_off(train: Callable[[], Any]) -> None:
+    with contextlib.suppress(Died):
+        train()
+
+
+@pytest.mark.parametrize(("dies_after", "resumes_after"), [(2, 2), (3, 2), (4, 4), (6, 5)])
+def test_the_work_between_two_epochs_survives_a_restart(shm: Path, dies_after: int, resumes_after: int) -> None:
+    break_off(lambda: epochs(plain_run(shm), dies_after))
+    assert newest(shm) == resumes_after
+    assert epochs(resumed_run(shm, resumes_after)) == epochs(plain_run(None))
+    assert not note_texts(shm, "StateChanged") + note_texts(shm, "StateNotSaved")
+
+
+def test_code_without_a_source_file_may_call_the_loop(shm: Path) -> None:
+    break_off(lambda: eval("epochs(run, 3)", {"epochs": epochs, "run": plain_run(shm)}))
+    assert newest(shm) == 2
+
+
+def test_a_checkpoint_and_a_stop_come_one_step_after_the_end_of_an_epoch(shm: Path) -> None:
+    break_off(lambda: epochs(plain_run(shm, KEEPSTEP_EVERY_STEPS="3"), 5))
+    assert pinned_steps(shm, [0]) == {0: 4}
+    assert len(epochs(plain_run(shm), stops_after=6)) == newest(shm) == 7
+
+
+def test_a_script_that_asks_once_per_epoch_stops_after_its_validation(shm: Path) -> None:
+    run, data, held_out = plain_run(shm), Batches(6, 2), Batches(4, 2)
+    run.restore(data=data, held_out=held_out)
+    while data.epoch < 9 and not run.should_stop:
+        for _ in data:
+            run._session.stop.requested = run.steps >= 7
+            run.step()
+        list(held_out)
+    assert (run.steps, note_texts(shm, "StateChanged")) == (9, "")
+    run._session.finish()
+    assert newest(shm) == 8  # it might have asked before its validation
+
+
+def test_a_stop_that_the_script_has_seen_lasts_to_the_end_of_the_epoch(shm: Path) -> None:
+    run, data, answers = plain_run(shm), Batches(6, 2), []
+    run.restore(data=data)
+    while data.epoch < 9 and not run.should_stop:
+        for _ in data:
+            run._session.stop.requested = run.steps >= 3
+            run.step()
+            answers.append(run.should_stop)
+    assert answers == [False] * 3 + [True] * 3
+
+
+def test_a_last_validation_does_not_cost_the_last_step(shm: Path) -> None:
+    run, data, held_out = plain_run(shm, KEEPSTEP_SNAPSHOT_EVERY="4"), Batches(6, 2), Batches(4, 2)
+    run.restore(data=data, held_out=held_out)
+    for _ in range(2):
+        for _batch in data:
+            run.step()
+        list(held_out)
+    run._session.finish()
+    assert newest(shm) == 6
+
+
+@pytest.mark.parametrize("wrap", [delayed, threaded])
+def test_the_end_of_an_epoch_is_found_behind_a_prefetcher(shm: Path, wrap: Any) -> None:
+    run, data, saved = plain_run(shm), StatefulDataLoader(torch.arange(28.0), 4, shuffle=True), []
+    run.restore(data=data)
+    for _ in range(2):
+        for _batch in wrap(data):
+            run.step()
+            saved.append(run.steps > 2 and newest(shm))
+        np.save(shm / "evaluation", 1)
+    assert ({6, 8, 13} <= set(saved), {7, 14} & set(saved)) == (True, set())
+
+
+@pytest.mark.parametrize(("resumes_after", "warns"), [(2, False), (3, True)])
+def test_a_resume_after_the_last_batch_of_a_stream_is_named(shm: Path, resumes_after: int, warns: bool) -> None:
+    class Stream(torch.utils.data.IterableDataset[int]):
+        def __iter__(self) -> Any:
+            yield from range(3)
+
+    def train(run: Run, last: int) -> None:
+        run.restore(data=(data := StatefulDataLoader(Stream())))
+        for _ in range(run.steps // 3, 3):
+            for _batch in data:
+                run.step()
+                if run.steps == last:
+                    return
+            np.save(shm / "evaluation", 1)
+
+    train(plain_run(shm), resumes_after)
+    train(resumed_run(shm, resumes_after), 5)
+    assert ("ran once for each epoch" in note_texts(shm, "StateChanged")) is warns
+
+
+def test_epochs_of_one_step_get_snapshots_and_a_warning(shm: Path) -> None:
+    break_off(lambda: epochs(plain_run(shm), 3, batch_size=6))
+    assert newest(shm) == 3
+    assert "a restart can skip it" in note_texts(shm, "WorkSkipped")
+
+
+@pytest.mark.parametrize("kind", [Batches, StatefulDataLoader])
+def test_the_first_step_after_a_restart_may_end_an_epoch(shm: Path, kind: Any) -> None:
+    def train(run: Run) -> None:
+        run.restore(data=(data := kind(torch.arange(6), 2)))
+        for _ in data:
+            run.step()
+
+    train(plain_run(shm))
+    train(resumed_run(shm, 2))
+    assert newest(shm) == 2
+
+
+def test_a_study_kills_at_the_end_of_an_epoch_if_it_can() -> None:
+    assert (pauses(30, range(3, 31, 3)), pauses(30, [25])) == ((12, 19), (11, 19))
+
+
+def test_only_what_the_script_changes_in_place_is_restored_in_place(shm: Path) -> None:
+    def parts() -> dict[str, Any]:
+        return {"counts": {"a": 0}, "weights": [np.zeros(1)], "alpha": torch.nn.Parameter(torch.zeros(1)), "initial": [0]}
+
+    (run := plain_run(shm)).restore(**(first := parts()))
+    first["counts"]["b"], first["alpha"].data[0] = 1, 2
+    first["weights"][0] += 5
+    run.step(initial=[3])
+    (weight,) = (second := parts())["weights"]
+    found = resumed_run(shm, 1).restore(**second)
+    assert weight == 5
+    assert (second["counts"], second["alpha"].item(), second["initial"]) == ({"a": 0, "b": 1}, 2, [0])
+    assert (found.counts is second["counts"], found.initial) == (True, [3])

@@ -1,0 +1,398 @@
+"""A restart after any step trains on the same batches as the undisturbed run, however they reach the loop. Or the job says otherwise."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import multiprocessing
+import queue
+import random
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torchdata.stateful_dataloader import StatefulDataLoader
+from torchdata.stateful_dataloader.sampler import RandomSampler, StatefulDistributedSampler
+
+from keepstep.data import Batches, mark_repeatable, set_prefetch_depth
+from keepstep.frameworks.plain import Plain
+from keepstep.protocol.notes import notes
+from keepstep.protocol.rank_config import read_environment
+from keepstep.protocol.status_page import StatusPage
+from keepstep.run import Run
+from keepstep.snapshot.formats.slots import holdings
+from tests.keepstep.dataloading.prefetchers import delayed, moved, threaded
+from tests.keepstep.frameworks.torch_runs import torch_run
+
+pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+ROWS = torch.arange(28.0)  # seven batches of four
+STEPS = 12
+Wrap = Callable[[Any], Iterator[Any]]
+
+
+@pytest.fixture(autouse=True)
+def one_stage(alone: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Restarts in a loop of the test would otherwise count as stages."""
+    monkeypatch.setenv("KEEPSTEP_STAGE", "training")
+
+
+def pooled(batches: Any) -> Iterator[Any]:
+    batches = iter(batches)
+    with ThreadPoolExecutor(1) as pool:
+        pending = deque(pool.submit(next, batches, None) for _ in range(2))
+        while (batch := pending.popleft().result()) is not None:
+            pending.append(pool.submit(next, batches, None))
+            yield batch
+
+
+def filled_first(batches: Any) -> Iterator[Any]:
+    batches = iter(batches)
+    line = deque(map(moved, itertools.islice(batches, 3)))
+    while line:
+        yield line.popleft()
+        line.extend(map(moved, itertools.islice(batches, 1)))
+
+
+def lined_up(batches: Any) -> Iterator[Any]:
+    line: deque[Any] = deque()
+    for batch in batches:
+        line.append(batch * 1)
+        if len(line) > 2:
+            yield line.popleft()
+    yield from line
+
+
+class Preloader:
+    def __init__(self, batches: Any) -> None:
+        self.batches = iter(batches)
+        self.upcoming = next(self.batches, None)
+
+    def __iter__(self) -> Preloader:
+        return self
+
+    def __next__(self) -> Any:
+        batch, self.upcoming = self.upcoming, next(self.batches, None)
+        if batch is None:
+            raise StopIteration
+        return batch
+
+
+def filtered(batches: Any) -> Iterator[Any]:
+    return (batch for batch in batches if not is_bad(batch))
+
+
+def is_bad(batch: Any) -> bool:
+    return int(batch[0]) % 3 == 0
+
+
+def epochs(make: Callable[[], Any]) -> Iterator[Any]:
+    return itertools.chain.from_iterable(make() for _ in itertools.count())
+
+
+def start(shm: Path, step: int) -> Run:
+    StatusPage.create(shm / "board-0", 0, 0)
+    restore = f'{{"step": {step}, "source": "memory", "staged": null}}' if step else "null"
+    return Run(read_environment({"KEEPSTEP_SHM": str(shm), "KEEPSTEP_SNAPSHOT_EVERY": "1", "KEEPSTEP_RESTORE": restore}), Plain())
+
+
+def train(shm: Path, step: int, last: int, wrap: Wrap, way: str) -> dict[int, list[Any]]:
+    """Resume after ``step``. Return the samples of each step up to ``last``."""
+    run, trained = start(shm, step), {}
+    data: Any = Batches(ROWS, 4, seed=3)
+    if "stateful" in way:
+        torch.manual_seed(3)
+        data = StatefulDataLoader(ROWS, 4, shuffle=True, generator=torch.Generator().manual_seed(1) if "generator" in way else None)
+    if is_uncountable(wrap, way):
+        set_prefetch_depth(data, DEPTHS.get(wrap, 0))
+    run.restore(data=data)
+    source = data.loader(ROWS) if "loader" in way else data
+    batches = epochs(lambda: wrap(source)) if "per epoch" in way else wrap(epochs(lambda: source))
+    while run.steps < last:
+        samples: list[Any] = []
+        while len(samples) < (3 if "accumulates" in way else 1):
+            batch = next(batches)
+            if not ("skips" in way and is_bad(batch)):
+                samples.append(batch.tolist())
+        trained[run.steps + 1] = samples
+        run.step()
+    getattr(batches, "close", list)()  # ends its thread, as a kill would
+    return trained
+
+
+def warnings(shm: Path) -> str:
+    return " ".join(text for _, _, text in notes(shm, ()).values())
+
+
+def newest(shm: Path) -> int:
+    return max((one.step for one in holdings(shm, [0], verify=False) if one.valid), default=0)
+
+
+def check_restarts(shm: Path, wrap: Wrap, way: str, kills: Any) -> int:
+    """Return the number of steps that the restarts repeated."""
+    (shm / "undisturbed").mkdir()
+    undisturbed, step, repeated = train(shm / "undisturbed", 0, STEPS, wrap, way), 0, 0
+    for kill in kills:
+        assert train(shm, step, kill, wrap, way).items() <= undisturbed.items(), f"from step {step}"
+        step = newest(shm)
+        repeated += kill - step
+    assert train(shm, step, STEPS, wrap, way).items() <= undisturbed.items()
+    assert warnings(shm) + warnings(shm / "undisturbed") == ""
+    return repeated
+
+
+def threaded_and_delayed(batches: Any) -> Iterator[Any]:
+    return delayed(threaded(batches))
+
+
+def is_uncountable(wrap: Wrap, way: str) -> bool:
+    """Whether the steps differ, or an epoch has too few of them."""
+    return wrap is filtered or "skips" in way or way == "accumulates, per epoch"
+
+
+DEPTHS = {filled_first: 2, delayed: 1, lined_up: 2, Preloader: 1, threaded_and_delayed: 1}
+WRAPS = [iter, threaded, pooled, filled_first, delayed, lined_up, Preloader, filtered, threaded_and_delayed]
+WAYS = ["", "per epoch", "loader", "accumulates", "skips", "loader, per epoch", "stateful", "stateful, per epoch"]
+WAYS += ["accumulates, per epoch", "skips, per epoch", "stateful, accumulates, skips"]
+PAIRS = [(threaded, "stateful, accumulates, skips"), (delayed, "stateful, per epoch"), (lined_up, ""), (iter, "skips")]
+PAIRS += [(iter, "stateful, generator, per epoch"), (lined_up, "stateful, generator")]
+PAIRS += zip(WRAPS, WAYS, strict=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("wrap", "way"), PAIRS)
+def test_no_sample_is_skipped_or_repeated(shm: Path, wrap: Wrap, way: str) -> None:
+    repeated = check_restarts(shm, wrap, way, [4, 6, 7, 10])
+    assert repeated <= 2 or wrap is not iter  # a snapshot waits at the end of an epoch, and maybe behind a prefetcher
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("wrap", "way"), itertools.product(WRAPS, WAYS))
+@pytest.mark.parametrize("every", [1, 3])
+def test_all_ways_with_restarts_everywhere(shm: Path, wrap: Wrap, way: str, every: int) -> None:
+    check_restarts(shm, wrap, way, range(every, STEPS, every))
+
+
+@pytest.mark.slow
+def test_a_loop_that_fetches_its_next_batch_before_the_step_ends(shm: Path) -> None:
+    def fetching_early(step: int, last: int) -> list[Any]:
+        run, data, trained = start(shm, step), Batches(40, 2), []
+        run.restore(data=data)
+        batches = data.forever()
+        batch = next(batches)
+        while run.steps < last:
+            trained.append(batch.tolist())
+            batch = next(batches)
+            run.step()
+        return trained
+
+    assert fetching_early(0, 3) + fetching_early(3, 4) + fetching_early(4, 6) == fetching_early(0, 6)
+
+
+def test_the_epoch_is_that_of_training(shm: Path) -> None:
+    run, data = start(shm, 0), Batches(ROWS, 4)
+    run.restore(data=data)
+    batches = threaded(data.forever())
+    while data.epoch < 2:
+        next(batches)
+        run.step()
+    assert run.steps == 14
+
+
+def unseen(batches: Any) -> Iterator[Any]:
+    return threaded(batches, queue.SimpleQueue)
+
+
+def fetch_counts(shm: Path, step: int, counts: list[int]) -> int:
+    """Return the number of batches that count as used."""
+    run, data = start(shm, step), Batches(99, 1)
+    run.restore(data=data)
+    for count in counts:
+        list(itertools.islice(data, count))
+        run.step()
+    return data.state_dict()["sample"]
+
+
+@pytest.mark.parametrize(
+    ("counts", "used"),
+    [([1, 3, 0, 2], 6), ([4, 4, 5], 13), ([6, 4, 4], 12), ([2, 1, 3] * 4, None), ([2, *[1] * 12, 2], None), ([12, *[0] * 11], None)],
+)
+def test_the_counts_show_the_depth_or_the_script_is_asked(shm: Path, counts: list[int], used: int | None) -> None:
+    found = fetch_counts(shm, 0, counts)
+    assert (found, warnings(shm)) == (used, "") if used else "set_prefetch_depth(data, N)" in warnings(shm)
+
+
+def test_a_restart_shows_that_the_first_step_had_only_skipped_a_batch(shm: Path) -> None:
+    fetch_counts(shm, 0, [2, 1, 1])
+    fetch_counts(shm, 3, [1])
+    assert "set_prefetch_depth" in warnings(shm)
+
+
+@pytest.mark.parametrize("length", [6, 10])
+def test_short_last_steps_and_validations_are_no_prefetchers(shm: Path, length: int) -> None:
+    run, data, held_out = start(shm, 0), Batches(length, 1), Batches(99, 1)
+    run.restore(data=data, held_out=held_out)
+    for _ in range(6):
+        for number, _batch in enumerate(data, 1):
+            if number % 4 == 0 or number == length:
+                list(itertools.islice(held_out, 0 if run.steps % 5 else 3))
+                run.step()
+                assert data.state_dict()["sample"] == number % length
+    assert warnings(shm) == ""
+
+
+def test_a_position_that_cannot_be_known_is_reported(shm: Path) -> None:
+    train(shm, 0, STEPS, unseen, "")
+    assert "cannot tell which batch of data training has reached" in warnings(shm)
+    assert "could not tell" not in warnings(shm)
+    train(shm, STEPS, 2 * STEPS, unseen, "")
+    assert "could not tell which batch of data" in warnings(shm)
+
+
+@pytest.mark.parametrize("data", [Batches(ROWS, 4), StatefulDataLoader(ROWS, 4)])
+def test_a_prefetcher_from_before_restore_is_reported(shm: Path, data: Any) -> None:
+    run, batches = start(shm, 0), Preloader(data)
+    run.restore(samples=data)
+    next(batches)
+    assert "began to read samples before run.restore" in warnings(shm)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+def test_a_reader_in_another_process_is_reported(shm: Path) -> None:
+    run, data = start(shm, 0), Batches(8, 4)
+    run.restore(data=data)
+    with contextlib.closing(multiprocessing.get_context("fork").Process(target=list, args=(data,))) as reader:
+        reader.start()
+        reader.join()
+    assert "Another process reads data" in warnings(shm)
+
+
+class Noisy(torch.utils.data.Dataset[Any]):
+    def __init__(self, draw: Callable[[], Any]) -> None:
+        self.draw = draw
+
+    def __len__(self) -> int:
+        return len(ROWS)
+
+    def __getitem__(self, index: int) -> Any:
+        return ROWS[index] + self.draw()
+
+
+def jittered(batches: Any) -> Iterator[Any]:
+    return (batch + torch.rand(1) for batch in batches)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+@pytest.mark.parametrize(
+    ("draw", "workers", "wrap", "warning"),
+    [
+        (random.random, 0, iter, ""),
+        (float, 0, jittered, ""),
+        (float, 0, threaded, ""),
+        (float, 0, delayed, ""),
+        (float, 1, iter, ""),
+        (random.random, 0, threaded, "before training reaches them"),
+        (np.random.rand, 0, Preloader, "before training reaches them"),
+        (float, 0, lambda batches: lined_up(jittered(batches)), "before training reaches them"),
+        (float, 0, lambda batches: threaded(jittered(batches)), "before training reaches them"),
+        (np.random.rand, 1, iter, "The workers of data draw random numbers"),
+    ],
+)
+def test_random_numbers_that_no_snapshot_sees_are_reported(shm: Path, draw: Any, workers: int, wrap: Wrap, warning: str) -> None:
+    run, data = start(shm, 0), StatefulDataLoader(Noisy(draw), 4, shuffle=True, num_workers=workers)
+    run.restore(data=data)
+    assert data.collate_fn is torch.utils.data.default_collate
+    for _batch in itertools.islice(wrap(data), 4):
+        torch.rand(1)  # dropout
+        run.step()
+    assert warning in warnings(shm) if warning else warnings(shm) == ""
+
+
+class Rows(torch.utils.data.IterableDataset[Any]):
+    def __init__(self, order: Any = ROWS) -> None:
+        self.order = order
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.order)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork")
+@pytest.mark.parametrize(
+    ("dataset", "options", "warning"),
+    [
+        (Rows(), {}, "Its dataset (Rows)"),
+        (mark_repeatable(Rows()), {}, ""),
+        (Rows(RandomSampler(ROWS)), {"num_workers": 1}, ""),  # its iterator has a state
+        (ROWS, {"sampler": torch.utils.data.WeightedRandomSampler([1.0] * 28, 28)}, "Its sampler (WeightedRandomSampler)"),
+        (ROWS, {"batch_sampler": Rows([[0], [1]])}, "Its sampler (Rows)"),
+        (ROWS, {"batch_sampler": [[0], [1]]}, ""),
+        (ROWS, {"batch_size": None, "shuffle": True}, ""),
+        (ROWS, {"num_workers": 2, "in_order": False}, "Remove in_order"),
+    ],
+)
+def test_an_order_that_cannot_be_restored_is_reported_at_the_first_step(shm: Path, dataset: Any, options: Any, warning: str) -> None:
+    run, data, held_out = start(shm, 0), StatefulDataLoader(dataset, **options), StatefulDataLoader(Rows())
+    run.restore(samples=data, held_out=held_out)
+    list(held_out)
+    next(iter(data))
+    run.step()
+    assert warning in warnings(shm) and "order of samples" in warnings(shm) if warning else warnings(shm) == ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [torch.utils.data.DistributedSampler, StatefulDistributedSampler])
+@pytest.mark.parametrize("wrap", [iter, threaded])
+def test_a_later_epoch_resumes_in_the_order_that_set_epoch_gave_it(shm: Path, kind: Any, wrap: Wrap) -> None:
+    def samples(restored: int | None, last: int) -> list[Any]:
+        run, sampler, trained = torch_run(shm, restored), kind(ROWS, num_replicas=1, rank=0), []
+        run.restore(data=(loader := StatefulDataLoader(ROWS, 4, sampler=sampler)))
+        for epoch in itertools.count(run.steps // 7):
+            sampler.set_epoch(epoch)
+            for batch in wrap(loader):
+                trained.append(batch.tolist())
+                run.step()
+                if run.steps == last:
+                    return trained
+        raise AssertionError
+
+    undisturbed = samples(None, 17)
+    for slot in shm.glob("snap-*"):
+        slot.unlink()
+    assert samples(None, 10) + samples(10, 14) == undisturbed[:14]
+    assert newest(shm) == 13  # from the end of an epoch, the loop would skip a whole one
+    assert samples(13, 17) == undisturbed[13:]
+
+
+@pytest.mark.slow
+def test_validation_may_share_the_generator_of_training(shm: Path) -> None:
+    def samples(restored: int | None, last: int) -> list[Any]:
+        run, generator, trained = torch_run(shm, restored), torch.Generator().manual_seed(1), []
+        held_out, data = (StatefulDataLoader(ROWS, 4, shuffle=shuffle, generator=generator) for shuffle in (False, True))
+        run.restore(data=data, held_out=held_out)
+        while True:
+            for batch in data:
+                trained.append(batch.tolist())
+                run.step()
+                if run.steps == last:
+                    return trained
+            list(threaded(held_out))
+
+    assert samples(None, 10) + samples(10, 24) == samples(None, 24)
+
+
+@pytest.mark.exhaustive
+def test_a_worker_that_is_not_a_fork_reports_its_random_numbers(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KEEPSTEP_SHM", str(shm))
+    run, data = start(shm, 0), StatefulDataLoader(Noisy(draw_number), 4, num_workers=1, multiprocessing_context="forkserver")
+    run.restore(data=data)
+    for _batch in data:
+        run.step()
+    assert "The workers of a loader draw random numbers" in warnings(shm)
+
+
+def draw_number() -> float:
+    return random.random()

@@ -1,0 +1,109 @@
+"""Which programs need a new interpreter, and that each of them gets what it would get without KeepStep."""
+
+from __future__ import annotations
+
+import json  # noqa: F401, for LOADED
+import os
+import sys
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from keepstep.command.program import parse_python
+from keepstep.launcher.preload.cold_start import cold_start_reason
+from keepstep.protocol.status_page import StatusPage
+from tests.keepstep.launcher.launcher_process import Launched
+
+LOADED = {name: sys.modules[name] for name in ("os", "sys", "json", "posixpath")}
+for name in ("torch", "numpy"):  # as if the launcher had loaded them; only their names matter
+    LOADED[name] = ModuleType(name)
+    LOADED[name].__spec__ = ModuleSpec(name, None, origin=f"/usr/lib/{name}/__init__.py")
+
+
+def why(folder: Path, command: list[str], files: dict[str, str], **environment: str) -> str | None:
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+    program = parse_python(["python", *command])
+    assert program is not None
+    return cold_start_reason(program, LOADED, environment)
+
+
+SET = 'import os\nos.environ["OMP_NUM_THREADS"] = "3"\n'
+
+
+@pytest.mark.parametrize(
+    ("command", "files", "reason"),
+    [
+        pytest.param(["x.py"], {"x.py": "import json, torch"}, None, id="nothing"),
+        pytest.param(["x.py"], {"x.py": "", "json.py": ""}, "json.py has the same name", id="a module beside the script"),
+        pytest.param(["x.py"], {"x.py": "", "json/__init__.py": ""}, "json/__init__.py has", id="a package"),
+        pytest.param(["x.py"], {"x.py": "", "json/data.txt": ""}, None, id="a folder that is not a package"),
+        pytest.param(["x.py"], {"x.py": "", "torch.py": ""}, "torch.py has the same name", id="the framework"),
+        pytest.param(["sub/x.py"], {"sub/x.py": "", "json.py": ""}, None, id="not beside the script"),
+        pytest.param(["sub/x.py"], {"sub/x.py": "", "sub/json.py": ""}, "sub/json.py has", id="in a folder"),
+        pytest.param(["-m", "sub.x"], {"sub/x.py": "", "json.py": ""}, "json.py has the same name", id="beside the package of -m"),
+        pytest.param(["-m", "sub.x"], {"sub/x.py": "", "sub/json.py": ""}, None, id="in the package of -m"),
+        pytest.param(["sub"], {"sub/__main__.py": "", "sub/json.py": ""}, "sub/json.py has", id="a folder that runs"),
+        pytest.param(["-c", "import json"], {"json.py": ""}, "json.py has the same name", id="code"),
+        pytest.param(["x.py"], {"x.py": "", "os.py": "", "sys.py": ""}, None, id="modules that cannot be shadowed"),
+        pytest.param(["-O", "x.py"], {"x.py": ""}, "passes -O to Python", id="an option"),
+        pytest.param(["x.py"], {"x.py": SET + "import torch"}, "x.py:2 sets OMP_NUM_THREADS before it imports", id="a variable"),
+        pytest.param(["x.py"], {"x.py": "import torch\n" + SET}, None, id="too late for a new interpreter too"),
+        pytest.param(["x.py"], {"x.py": "import config\nimport torch", "config.py": SET}, "config.py:2 sets", id="in a module of its own"),
+        pytest.param(["x.py"], {"x.py": "import torch\nimport config", "config.py": SET}, None, id="in such a module, too late"),
+        pytest.param(
+            ["x.py"], {"x.py": "import numpy\n" + SET + "import torch"}, "before it imports torch", id="for torch it is not too late"
+        ),
+        pytest.param(["-m", "sub.x"], {"sub/x.py": "from . import y", "sub/y.py": SET}, "sub/y.py:2 sets", id="in a module of its package"),
+        pytest.param(["x.py"], {"x.py": "def main():\n    import torch\n" + SET}, "x.py:4 sets", id="before a function imports it"),
+        pytest.param(["x.py"], {"x.py": "import os\nos.environ.setdefault('TORCH_LOGS', '+dynamo')"}, "sets TORCH_LOGS", id="setdefault"),
+        pytest.param(["x.py"], {"x.py": "import os\nos.environ.setdefault('MKL_DYNAMIC', 'x')"}, None, id="setdefault of one that is set"),
+        pytest.param(["x.py"], {"x.py": "import os\nos.environ['MKL_DYNAMIC'] = 'no'"}, None, id="the value that it has"),
+        pytest.param(["x.py"], {"x.py": "from os import environ\nenviron.update(OMP_PLACES='cores')"}, "sets OMP_PLACES", id="update"),
+        pytest.param(["x.py"], {"x.py": "import os\nos.environ['CUDA_VISIBLE_DEVICES'] = '0'"}, None, id="one that is read later"),
+        pytest.param(["x.py"], {"x.py": "if True print(1)"}, None, id="what cannot run anyway"),
+        pytest.param(["none.py"], {}, None, id="no script"),
+    ],
+)
+def test_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: list[str], files: dict[str, str], reason: str | None) -> None:
+    monkeypatch.chdir(tmp_path)
+    found = why(tmp_path, command, files, MKL_DYNAMIC="no")
+    assert found == reason if reason is None else reason in (found or "")
+
+
+def test_modules_on_the_path_of_the_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    files = {"x.py": "", "lib/json.py": ""}
+    assert why(tmp_path, ["x.py"], files) is None
+    assert "lib/json.py has" in (why(tmp_path, ["x.py"], files, PYTHONPATH="lib") or "")
+
+
+OWN = {
+    "json.py": "def dumps(x): return 'mine'\n",  # KeepStep needs the standard one to describe what the script raises
+    "traceback.py": "raise RuntimeError('not this one')\n",
+}
+
+
+@pytest.mark.parametrize("command", [["python", "own.py"], ["python", "-m", "own"], ["python", "-O", "own.py"]])
+def test_a_script_with_its_own_modules(launch: Callable[..., Launched], command: list[str]) -> None:
+    launcher = launch(
+        command, files=OWN | {"own.py": "import json, os\nprint(json.dumps(1), __name__)\nraise ValueError(os.environ['RANK'])\n"}
+    )
+    code, printed = launcher.run()
+    assert (code, printed.splitlines()[0]) == (1, "mine __main__")
+    error = launcher.error()
+    assert error is not None
+    assert (error.type, error.message, error.place) == ("ValueError", "0", "own.py:3 in <module>")
+    assert printed.count('File "') == error.traceback.count('File "') == 1
+    assert StatusPage.open(launcher.shm / "board-0").read().failed_at is not None
+
+
+def test_modules_on_the_path_do_not_break_the_launcher(launch: Callable[..., Launched], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", "lib")
+    files = {"own.py": "import selectors, sys\nprint(selectors.own, sys.path[1])", "lib/selectors.py": "own = 5"}
+    launcher = launch(["python", "own.py"], files=files)
+    assert launcher.run() == (0, f"5 {os.path.realpath(launcher.work)}/lib\n")

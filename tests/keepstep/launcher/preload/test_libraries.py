@@ -1,0 +1,183 @@
+"""Which libraries a launcher preloads, and that ranks do not notice."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from keepstep.command.program import Program
+from keepstep.launcher.preload.libraries import libraries_of
+from keepstep.launcher.preload.side_effects import recording_reads
+from keepstep.protocol.notes import notes
+from tests.keepstep.launcher.launcher_process import Launched
+
+
+@pytest.mark.parametrize(
+    ("code", "modules"),
+    [
+        ("import json, lightning_like", []),
+        ("import lightning.pytorch as pl, accelerate", ["lightning.pytorch", "accelerate"]),
+        ("from transformers import Trainer", ["transformers", "transformers.Trainer"]),
+        ("import model", ["accelerate"]),
+        ("import sklearn.svm, xxhash, tensorflow, keepstep, torchtitan.train", ["torchtitan.train"]),
+        ("if wanted:\n    import sklearn, peft", ["peft"]),
+        ("def later():\n    import sklearn, trl\nimport peft", ["peft", "trl"]),
+        ("def later():\n    import trl\nos.environ['HF_HOME'] = 'x'", []),
+        ("import unsloth, trl", []),
+        ("import accelerate; os.environ['HF_HOME'] = 'x'; import transformers", ["accelerate"]),
+        ("os.environ['HF_TOKEN_PATH'] = find(); import transformers", []),
+        ("os.environ['HF_HOME'] = 'given'; import transformers", ["transformers"]),
+        ("os.environ.setdefault('HF_HOME', 'x'); import transformers", ["transformers"]),
+        ("os.environ['TOKENIZERS_PARALLELISM'] = '0'; import transformers", ["transformers"]),
+        ("os.environ[name] = 'x'; import transformers", []),
+        ("os.environ.update(settings); import transformers", []),
+        ("os.environ |= settings; import transformers", []),
+        ("del os.environ['HF_HOME']; import transformers", []),
+        ("print(os.environ[name], os.environ.get(name)); import transformers", ["transformers"]),
+        ("torch.set_default_dtype(kind); import peft", []),
+        ("load_dotenv(); import transformers", []),
+        ("sys.path.insert(0, 'vendored'); import transformers", []),
+    ],
+)
+def test_which(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, modules: list[str]) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "model.py").write_text("import accelerate")
+    assert libraries_of(Program("python", [], "code", [code]), {"torch"}, {"HF_HOME": "given"}) == modules
+
+
+@pytest.mark.parametrize(
+    ("kind", "start"), [("module", "project.train"), ("module", "project"), ("code", "from project.train import main")]
+)
+@pytest.mark.parametrize(("first", "modules"), [("", ["transformers"]), ("load_dotenv()", [])])
+def test_a_package_runs_before_its_modules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, start: str, first: str, modules: list[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "project").mkdir()
+    for name, code in {"__init__": first, "__main__": "from . import train", "train": "import transformers"}.items():
+        (tmp_path / "project" / f"{name}.py").write_text(code)
+    assert libraries_of(Program("python", [], kind, [start]), {"torch"}, {}) == modules
+
+
+@pytest.mark.parametrize(
+    ("code", "modules"),
+    [
+        ("import peft", ["peft", "deepspeed"]),
+        ("def later():\n    import trl", ["trl", "deepspeed"]),
+        ("import deepspeed, peft", ["deepspeed", "peft"]),
+        ("import json", []),
+        ("import peft; os.environ['DS_ACCELERATOR'] = 'cpu'", ["peft"]),
+    ],
+)
+def test_implied_libraries_come_last_and_only_after_code_that_we_have_read(code: str, modules: list[str]) -> None:
+    assert libraries_of(Program("python", [], "code", [code]), {"torch"}, {}, ["deepspeed"]) == modules
+
+
+def test_of_an_installed_module_only_the_imports_are_preloaded() -> None:
+    found = libraries_of(Program("python", [], "module", ["accelerate.commands.merge"]), {"torch"}, {})
+    assert (found[0], "accelerate.utils.merge_fsdp_weights" in found, "accelerate.commands.merge" in found) == ("accelerate", True, False)
+
+
+def test_a_copy_of_the_environment_reads_no_variable() -> None:
+    with recording_reads() as read:
+        exec("from os import environ as e; dict(e), {**e}, e.copy(), list(e.items()), e.get('WANTED')", {"__name__": "library"})
+    assert read == {"WANTED": {"library"}}
+
+
+CONFIGURED = """
+import importlib, os, sys, settings
+preloaded = "deepspeed" in sys.modules
+def load():
+    import peft
+exec(os.environ["CASE"])
+assert sys.modules["peft"].ARGS == sys.argv[1:]
+print(preloaded, sys.modules["peft"].HOME)
+"""
+JOIN = "import torch.distributed as d; d.init_process_group('gloo', store=d.HashStore(), rank=0, world_size=1)"
+
+
+@pytest.mark.slow
+def test_a_variable_that_an_installed_package_sets_takes_effect(
+    launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (site := tmp_path / "hook/site").mkdir(parents=True)
+    (site / "peft.py").write_text("import os, sys; HOME, ARGS = os.getenv('PEFT_HOME'), sys.argv[1:]")
+    (site / "deepspeed.py").touch()
+    (site / "settings.py").write_text("import os\ndef put(name): os.environ[name] = os.getenv(name, '') + 'x'; os.chdir('/')")
+    (site.parent / "sitecustomize.py").write_text(f"import sys; sys.path.insert(1, {str(site)!r})")
+    monkeypatch.setenv("PYTHONPATH", str(site.parent))
+    monkeypatch.setenv("ACCELERATE_USE_DEEPSPEED", "true")  # implies its preload
+    launcher = launch(["python", "train.py", "--mine"], files={"train.py": CONFIGURED}, framework="pytorch")
+    for case, last_line, events in [
+        ("settings.put('OTHER'); load(); settings.put('PEFT_HOME'); load(); import deepspeed", "True None", []),
+        ("settings.put('PEFT_HOME'); load()", "False x", ["ColdStart"]),
+        ("settings.put('PEFT_HOME'); importlib.import_module('peft')", "False x", []),
+        ("settings.put('TORCH_SETTING'); load()", "False None", ["ColdStart"]),
+        ("sys.argv.append('--more'); load()", "False None", ["ColdStart"]),
+        (f"{JOIN}; settings.put('PEFT_HOME'); load()", "True None", ["VariableIgnored"]),
+    ]:
+        known = notes(launcher.shm, ())
+        code, output = launcher.run(case)
+        assert (code, output.splitlines()[-1]) == (0, last_line), output
+        assert [reason for _, reason, _ in notes(launcher.shm, known).values()] == events
+    assert "KeepStep" not in launcher.run("import missing")[1]  # in the traceback
+
+
+@pytest.mark.slow
+def test_lightning_is_preloaded_and_knows_its_rank(launch: Callable[..., Launched]) -> None:
+    code = "import sys; print('lightning' in sys.modules); import lightning as L; print(L.pytorch.utilities.rank_zero_only.rank)"
+    launcher = launch(["python", "-c", code], framework="pytorch")
+    assert [launcher.run(), launcher.run()] == [(0, "True\n0\n"), (0, "True\n1\n")]
+
+
+UNSAFE = {
+    "peft": ("import os; RANK = os.getenv('RANK')", "reads RANK at import"),
+    "trl": ("import os; 'RANK' in os.environ or os._exit(1)", "crashes"),
+    "evaluate": ("import threading as t; t.Thread(target=t.Event().wait, daemon=True).start()", "starts a thread"),
+}
+
+
+@pytest.mark.slow
+def test_an_unsafe_library_costs_only_its_own_import(
+    launch: Callable[..., Launched], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (site := tmp_path / "hook/site").mkdir(parents=True)
+    libraries = {name: code for name, (code, _) in UNSAFE.items()} | {"datasets": "import torch; torch.cuda.is_available()", "unknown": ""}
+    for name, text in libraries.items():
+        (site / f"{name}.py").write_text(text)
+    (site.parent / "sitecustomize.py").write_text(f"import sys; sys.path.insert(1, {str(site)!r})")
+    monkeypatch.setenv("PYTHONPATH", str(site.parent))
+    code = f"import sys; print(*sys.modules.keys() & {[*libraries]}); import {', '.join(libraries)}; print(peft.RANK)"
+    launcher = launch(["python", "-c", code], framework="pytorch")
+    assert [launcher.run(), launcher.run()] == [(0, "datasets\n0\n"), (0, "datasets\n1\n")]
+    for name, (_, reason) in UNSAFE.items():
+        assert reason in launcher.ready.left_to_ranks[name]
+
+
+@pytest.mark.slow
+def test_each_rank_draws_its_own_random_numbers(launch: Callable[..., Launched]) -> None:
+    code = "import random, numpy, torch; print(random.random(), numpy.random.rand(), torch.rand(1, dtype=float).item())"
+    launcher = launch(["python", "-c", code], framework="pytorch")
+    assert len({number for _ in range(2) for number in launcher.run()[1].split()}) == 6
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("accelerator", "probes"), [("cpu", True), ("cuda", False)])
+def test_the_launcher_runs_the_probe_of_deepspeed_only_for_cpus(tmp_path: Path, accelerator: str, probes: bool) -> None:
+    for package, text in {"deepspeed": "", "deepspeed/ops": "def __getattr__(name): print(name)"}.items():
+        (tmp_path / package).mkdir()
+        (tmp_path / package / "__init__.py").write_text(text)
+    code = f"""
+import sys
+from keepstep.launcher.preload.libraries import USED_LATER, Program, preload_libraries
+sys.path.insert(0, {str(tmp_path)!r})
+USED_LATER.clear()  # torch would take seconds
+assert not preload_libraries(Program("python", [], "code", [""]), ["deepspeed"], (), careful=False)
+"""
+    output = subprocess.check_output([sys.executable, "-c", code], env=os.environ | {"DS_ACCELERATOR": accelerator}, text=True)
+    assert ("__compatible_ops__" in output) == probes

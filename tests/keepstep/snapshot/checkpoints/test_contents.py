@@ -1,0 +1,148 @@
+"""What a checkpoint's files promise: any range is verified alone, a damaged slot never gets in, and format 1 stays readable."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import zlib
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import xxhash
+from safetensors.numpy import load_file
+
+import keepstep
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.checkpoints.contents import Contents, Extent
+from keepstep.snapshot.formats.blocks import BLOCK
+from keepstep.snapshot.formats.checkpoint_format import FileEntry
+from keepstep.snapshot.formats.file_index import parse_index
+from keepstep.snapshot.formats.slots import Part, holdings
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.tree import StateError
+from tests.keepstep.local_runs import flip_in_slot, staged, store_checkpoint
+from tests.keepstep.warm import Warm
+from workers.checkpoint import pinned_snapshots, writer
+from workers.checkpoint.archive import archive
+from workers.checkpoint.catalog import catalog, contents_of, inspect, read_manifest, verify
+from workers.checkpoint.damage import corrupt_byte
+from workers.checkpoint.writer import commit, write_share
+from workers.storage.folders import open_folder
+
+WEIGHTS = np.arange(4 * BLOCK // 8, dtype=np.float64)
+# Release 0.1 wrote it from `train_sharded.py 3 fsdp elastic` on three ranks, which printed this hash of its state.
+OLD = Path(__file__).parents[1] / "format_1/step-000000000003.a1.g0"
+OLD_STATE = "94025b9b7bd487f33e22435a4faeb338d242ed5efb8efdfefc595ca2255cc557"
+
+
+def snapshot(shm: Path, ranks: int = 1) -> None:
+    for rank in range(ranks):
+        own = {"parts": {"data": {"seen": WEIGHTS + rank, "at": rank}}}
+        SnapshotWriter(shm, RankPosition(rank, ranks, rank, ranks, 0), 0).write(1, {"model": {"w": WEIGHTS, "tied": WEIGHTS}}, own, True)
+
+
+def opened(url: str) -> Contents:
+    return contents_of(open_folder(url), read_manifest(open_folder(url))[0])
+
+
+def test_damage_spoils_only_the_ranges_that_touch_its_block(shm: Path, tmp_path: Path) -> None:
+    snapshot(shm)
+    url = store_checkpoint(shm, tmp_path, 1, 1)
+    (at,) = opened(url).extents(0, Part.OWN).values()
+    with open(f"{url}/{at.file}", "r+b") as file:
+        file.seek(2 * BLOCK + 7)
+        file.write(b"?")
+    contents = opened(url)
+    assert [spec.path for spec in contents.specs(0, Part.OWN)] == ["own/parts/data/seen"]
+    for start, end in ((at.start, 2 * BLOCK), (BLOCK - 3, BLOCK + 5), (3 * BLOCK, at.start + at.size), (at.start, at.start)):
+        assert bytes(contents.read(Extent(at.file, start, end - start))) == WEIGHTS.tobytes()[start - at.start : end - at.start]
+    for start in (2 * BLOCK - 1, 3 * BLOCK - 1):
+        with pytest.raises(StateError, match=r"rank-0\.safetensors does not match its checksum"):
+            contents.read(Extent(at.file, start, 2))
+
+
+def test_tied_arrays_are_stored_once(shm: Path, tmp_path: Path) -> None:
+    snapshot(shm, 2)
+    url = store_checkpoint(shm, tmp_path, 1, 2)
+    assert load_file(f"{url}/shared-0.safetensors").keys() == {"shared/model/w", "keepstep:index"}
+    np.testing.assert_equal(keepstep.load(url).read(), {"w": WEIGHTS, "tied": WEIGHTS})
+
+
+@pytest.mark.parametrize("parallel", [False, True])
+@pytest.mark.parametrize(("part", "at"), [(Part.OWN, 20), (Part.OWN, 3 * BLOCK), (Part.OWN, -2), (Part.SHARED, 4 * BLOCK + 5)])
+def test_a_flipped_bit_in_a_slot_fails_the_write(
+    shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: Part, at: int, parallel: bool
+) -> None:
+    monkeypatch.setattr(writer, "PIECE_BYTES", 0 if parallel else 1 << 30)
+    snapshot(shm, 2)
+    flip_in_slot(shm, 0, 1, part, at)
+    with pytest.raises(pinned_snapshots.UnusableSnapshot, match="the snapshot of rank 0 at step 1 does not match its checksum"):
+        store_checkpoint(shm, tmp_path, 1, 2)
+    assert [held.rank for held in holdings(shm, [0, 1], verify=False)] == [1]
+    assert not [ref for ref in catalog(str(tmp_path)) if ref.manifest]
+    assert not list(tmp_path.rglob("*.part"))
+
+
+def test_only_the_first_nodes_write_shared_arrays(shm: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writer, "MOST_SHARED_FILES", 2)
+    model = {f"w{i}": np.full(9, i) for i in range(5)}
+    for rank in range(3):
+        SnapshotWriter(shm, RankPosition(rank, 3, 0, 1, 0), 0).write(1, {"model": model}, {}, pin=True)
+    shares = [write_share(shm, str(tmp_path), 1, 1, 0, node, 3, [node]) for node in range(3)]
+    assert [len(share.files) for share in shares] == [2, 2, 1]
+    for wrong, words in (({"node_count": 4}, "as node 2 of 4"), ({"shared_xxh3": "0"}, "nodes 0 and 2 differ")):
+        with pytest.raises(StateError, match=words):
+            commit(str(tmp_path), "job", 1, 0, 1, 3, [*shares[:2], replace(shares[2], **wrong)], 0.0, 1.0)
+    np.testing.assert_equal(keepstep.load(commit(str(tmp_path), "job", 1, 0, 1, 3, shares, 0.0, 1.0).url).read(), model)
+
+
+def test_nodes_whose_shared_state_differs_commit_nothing(shm: Path, tmp_path: Path) -> None:
+    for rank in range(2):
+        SnapshotWriter(shm, RankPosition(rank, 2, 0, 1, 0), 0).write(1, {"lr": rank}, {}, pin=True)
+    shares = [write_share(shm, str(tmp_path), 1, 1, 0, node, 2, [node]) for node in range(2)]
+    with pytest.raises(StateError, match="nodes 0 and 1 differ in a part that must be equal"):
+        commit(str(tmp_path), "job", 1, 0, 1, 2, shares, 0.0, 1.0)
+
+
+def packed(**changes: Any) -> bytes:
+    return zlib.compress(json.dumps({"arrays": {}, "tree": None, "files": []} | changes).encode())
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        pytest.param(b"not compressed"),
+        pytest.param(zlib.compress(b"[" * 100_000), id="nested without end"),
+        pytest.param(packed(arrays={"a": [90, 11]}), id="an array in the index"),
+        pytest.param(packed(arrays={"a": [-1, 1]}), id="an array before the file"),
+        pytest.param(packed(arrays={"a": [0.5, 1]}), id="half a byte"),
+        pytest.param(packed(tree=[]), id="a list for a tree"),
+    ],
+)
+def test_a_forged_index_is_refused(text: bytes) -> None:
+    index = bytes(8) + text
+    with pytest.raises(StateError, match="cannot read the index of rank-0"):
+        parse_index(FileEntry("rank-0.safetensors", 100 + len(index), "", 0, len(index), xxhash.xxh3_64_hexdigest(index)), index)
+
+
+def test_format_1_is_verified_downloaded_and_loaded(tmp_path: Path) -> None:
+    (tar := tmp_path / "old.tar").write_bytes(b"".join(archive(str(OLD))[1]))
+    assert (verify(str(tar)), inspect(str(tar), 2)) == (None, 3)
+    rows = [load_file(OLD / f"rank-{rank}.safetensors")["own/parts/model/0.weight/pieces/0/1"] for rank in range(3)]
+    np.testing.assert_equal(load_file(keepstep.load(tar).export(tmp_path))["0.weight"], np.concatenate(rows))
+    damaged = str(shutil.copytree(OLD, tmp_path / OLD.name))
+    corrupt_byte(damaged)
+    assert "does not match its checksum" in str(verify(damaged))
+    with pytest.raises(StateError, match="does not match its checksum"):
+        keepstep.load(damaged).read()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [3, 2])
+def test_format_1_is_restored_and_resized(warm: Warm, shm: Path, ranks: int) -> None:
+    folder, restore = staged(shm, str(OLD), 3, ranks)
+    outputs = warm.run(folder, ranks, "train_sharded.py 3 fsdp elastic", [0] * ranks, restore)
+    assert outputs[0]["restored=3"] == f"found={OLD_STATE}"

@@ -1,0 +1,124 @@
+"""Sharded state is restored bit for bit, on the same or a different number of ranks."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.notes import notes
+from keepstep.protocol.status_page import StatusPage
+from keepstep.reasons import EventReason
+from tests.keepstep.local_runs import store_checkpoint
+from tests.keepstep.warm import Warm
+from tests.workers.replication.ports import listening
+from workers.checkpoint.catalog import stage
+from workers.replication.resize_shares import Relay
+
+pytestmark = pytest.mark.slow
+
+
+def staged(shm: Path, url: str, ranks: int) -> tuple[Path, dict[str, Any]]:
+    """Stage the checkpoint in a node's memory for this many ranks."""
+    folder = shm / f"for-{ranks}"
+    folder.mkdir()
+    assert stage(url, folder, "staged", list(range(ranks)), ranks) is None
+    return folder, {"step": 3, "source": "storage", "staged": "staged"}
+
+
+def samples(outputs: list[dict[str, str]], step: int) -> list[int]:
+    return sorted(n for output in outputs for n in json.loads(output[f"step={step}"].split("samples=")[1]))
+
+
+@pytest.mark.parametrize("way", ["fsdp", "zero"])
+def test_two_ranks_resume_as_two_one_and_three(warm: Warm, shm: Path, tmp_path: Path, way: str) -> None:
+    command = f"train_sharded.py STEPS {way} elastic"
+    straight = warm.run(None, 2, command.replace("STEPS", "5"), [0, 0])
+    warm.run(shm, 2, command.replace("STEPS", "3"), [0, 0])
+    state = straight[0]["step=3"].split()[0].removeprefix("state=")
+
+    again = warm.run(shm, 2, command.replace("STEPS", "5"), [0, 0], {"step": 3, "source": "memory", "staged": None})
+    assert [output["step=5"] for output in again] == [output["step=5"] for output in straight]
+
+    url = store_checkpoint(shm, tmp_path, 3, 2)
+    for ranks in (1, 3):
+        folder, restore = staged(shm, url, ranks)
+        if ranks == 3:  # another node keeps one of the old ranks
+            (shm / "other" / "staged").mkdir(parents=True)
+            (folder / "staged" / "snap-1-0").rename(shm / "other" / "staged" / "snap-1-0")
+        with listening(shm / "other") as other, listening(folder) as own, closing(Relay(folder, [own.address, other.address], 2)):
+            outputs = warm.run(folder, ranks, command.replace("STEPS", "5"), [0] * ranks, restore)
+        assert outputs[0]["restored=3"] == f"found={state}"
+        for step in (4, 5):
+            assert samples(outputs, step) == samples(straight, step)
+        drawn = [json.loads(output["draws="]) for output in outputs]
+        assert drawn[:2] == [json.loads(output["draws="]) for output in again][:ranks]
+        for other in drawn[2:]:  # equal where all ranks were equal, else of its own
+            assert [other[name] == drawn[0][name] for name in ("numpy", "same")] == [True, True]
+            assert not any(other[name] in (drawn[0][name], drawn[1][name]) for name in ("python", "torch", "draw"))
+        notices = [line for rank in range(ranks) for line in warm.text(rank).splitlines() if line.startswith("keepstep:")]
+        assert notices == [f"keepstep: Resuming step 3 of 2 ranks with {ranks} ranks." + DERIVED[ranks]]
+
+
+DERIVED = {1: "", 3: " New random seeds for ranks from 2 on: draw, python, torch"}
+
+
+def test_a_whole_model_is_cut_and_shards_become_whole(warm: Warm, shm: Path, tmp_path: Path) -> None:
+    """One rank without sharding to two with it, and back."""
+    (first,) = warm.run(shm, 1, "train_sharded.py 3 plain elastic", [0])
+    folder, restore = staged(shm, store_checkpoint(shm, tmp_path / "whole", 3, 1), 2)
+    cut = warm.run(folder, 2, "train_sharded.py 4 fsdp elastic", [0, 0], restore)
+    assert cut[0]["restored=3"] == "found=" + first["step=3"].split()[0].removeprefix("state=")
+    folder, restore = staged(shm, store_checkpoint(folder, tmp_path / "cut", 4, 2), 1)
+    (last,) = warm.run(folder, 1, "train_sharded.py 4 plain elastic", [0], restore)
+    assert last["restored=4"] == "found=" + cut[0]["step=4"].split()[0].removeprefix("state=")
+
+
+def test_without_consent_or_with_a_part_of_its_own_it_is_refused(warm: Warm, shm: Path, tmp_path: Path) -> None:
+    warm.run(shm, 2, "train_sharded.py 3 zero", [0, 0])
+    url = store_checkpoint(shm, tmp_path / "silent", 3, 2)
+    words = "it was written by 2 ranks, but this job has 3; use 2 ranks, or call run.restore(..., elastic=True) in the script"
+    assert str(stage(url, shm, "staged", [0, 1, 2], 3)) == words
+
+    warm.run(shm, 2, "train_sharded.py 3 zero elastic drift", [0, 0])
+    folder, restore = staged(shm, store_checkpoint(shm, tmp_path / "agreed", 3, 2), 1)
+    for words, message in (
+        (
+            "drift",
+            "2 ranks saved the state of step 3, but this job now has 1. Run it with 2 ranks, or call run.restore(..., elastic=True)",
+        ),
+        ("elastic drift", "restore: cannot resume step 3 of 2 ranks with 1: state at notes/seen/0 differs between the ranks that saved it"),
+    ):
+        warm.run(folder, 1, f"train_sharded.py 3 zero {words}", [1], restore)
+        assert message in warm.text(0)
+
+
+def test_gradients_of_shards_in_an_open_window(warm: Warm, shm: Path, tmp_path: Path) -> None:
+    command = "train_sharded.py STEPS fsdp elastic window"
+    straight = warm.run(None, 2, command.replace("STEPS", "4"), [0, 0])
+    warm.run(shm, 2, command.replace("STEPS", "3"), [0, 0])
+    again = warm.run(shm, 2, command.replace("STEPS", "4"), [0, 0], {"step": 3, "source": "memory", "staged": None})
+    assert [output["step=4"] for output in again] == [output["step=4"] for output in straight]
+    warm.run(shm, 2, command.replace("STEPS", "3"), [0, 0])
+    folder, restore = staged(shm, store_checkpoint(shm, tmp_path, 3, 2), 1)
+    warm.run(folder, 1, command.replace("STEPS", "4"), [1], restore)
+    assert "step 3 of 2 ranks with 1: it was saved in the middle of an accumulation window, whose gradients" in warm.text(0)
+
+
+def test_an_infinite_metric_does_not_block_another_number_of_ranks(warm: Warm, shm: Path, tmp_path: Path) -> None:
+    warm.run(shm, 2, "resized.py infinite", [0, 0])
+    folder, restore = staged(shm, store_checkpoint(shm, tmp_path, 3, 2), 1)
+    assert "restored=3" in warm.run(folder, 1, "resized.py infinite", [0], restore)[0]
+    assert StatusPage.open(folder / "board-0").read().elastic
+
+
+def test_a_position_that_cannot_be_divided_again_refuses_a_resize(warm: Warm, shm: Path, tmp_path: Path) -> None:
+    warm.run(shm, 2, "resized.py loader", [0, 0])
+    assert not StatusPage.open(shm / "board-0").read().elastic  # so the job waits for a node
+    ((_, reason, text),) = notes(shm, ()).values()
+    assert reason is EventReason.RESIZE_REFUSED
+    assert "reader is a StatefulDataLoader" in text
+    assert "use 2 ranks" in str(stage(store_checkpoint(shm, tmp_path, 3, 2), shm, "staged", [0], 1))

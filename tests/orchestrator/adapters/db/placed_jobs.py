@@ -1,0 +1,61 @@
+"""A placed job whose reports fill the ledger of a real store."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.actions import JobStep
+from orchestrator.core.ledger.prices import Price
+from orchestrator.core.ledger.totals import Totals
+from orchestrator.core.model.entities import GroupView, World
+from orchestrator.core.model.node_labels import RAY_GPU_TYPE
+from orchestrator.core.model.periods import HOUR
+from orchestrator.core.plan import plan
+from orchestrator.services.jobs.results.costs import Costs
+from tests.orchestrator import make
+from tests.orchestrator.adapters.db.values import FENCE, submitted
+from tests.simulation.clock import SimClock
+from workers.contract.messages import Outcome
+from workers.contract.timesheet import Bucket, Timesheet
+
+START = make.NOW + 15.5 * HOUR  # 2027-01-15T23:30Z
+NODES = tuple(make.node(f"n{n}", cpus=8, gpus=8, labels={RAY_GPU_TYPE: "H100"}) for n in range(2))
+DONE = {"outcome": Outcome.SUCCEEDED, "reason": "Completed"}
+
+
+def sheet(pending: Bucket = Bucket.PRODUCTIVE, pending_s: float = 0.0, steps: int = 0, opened: float = 0.0, **settled: float) -> Timesheet:
+    buckets = {Bucket(name): seconds for name, seconds in settled.items()}
+    return Timesheet(buckets, pending, pending_s, sum(settled.values()) + pending_s, steps, START + opened)
+
+
+class Placed:
+    """A job that got two nodes with one GPU each at ``START``."""
+
+    def __init__(self, store: SqlStore, id: str = "job-aaaaaaaaaaaa", fence: int = FENCE, user: str = "admin", **spec: Any) -> None:
+        spec.setdefault("resources", {"nodes": 2, "gpus_per_node": 1})
+        job = make.job(id=id, spec=make.spec(**spec), created_at=START - 600, user=user)
+        self.store, self.id, self.fence, self.version = store, id, fence, 0
+        store.add_job(job, submitted(job), None, "")
+        self.look(0, make.ABSENT)
+
+    def look(self, after_s: float, view: GroupView) -> JobStep:
+        job = self.store.job(self.id)
+        key, attempts = (self.id, job.attempt), {attempt.job_id: attempt for attempt in self.store.attempts(self.id)}
+        decided = plan(World((job,), attempts, {key: view}, NODES, removed=frozenset([key])), START + after_s, make.ROOTS)
+        assert not decided.broken
+        self.store.save_step(decided.steps[0], self.fence)
+        return decided.steps[0]
+
+    def report(self, timesheet: Timesheet, news: bool = True, **more: Any) -> JobStep:
+        self.version += news
+        view = make.seen(version=self.version, timesheet=timesheet, **more)
+        after_s = timesheet.opened_at - START + timesheet.age_s
+        return self.look(after_s, replace(view, watched_s=after_s))
+
+    def costs(self, *prices: Price) -> Costs:
+        return Costs(self.store, SimClock(), prices)
+
+    def totals(self, *prices: Price) -> Totals:
+        return self.costs(*prices).of_jobs([self.id])[self.id]

@@ -1,0 +1,231 @@
+"""From timesheets to money: through the plan, into both databases, and back."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.report import StepTimes
+from keepstep.reasons import Reason
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.core.actions import JobStep
+from orchestrator.core.ledger.booking import classify_extra_nodes
+from orchestrator.core.ledger.prices import Price
+from orchestrator.core.ledger.totals import FAILURES
+from orchestrator.core.model.periods import HOUR
+from orchestrator.core.model.states import JobState
+from tests.orchestrator import make
+from tests.orchestrator.adapters.db.placed_jobs import DONE, START, Placed, sheet
+from tests.orchestrator.adapters.db.values import FENCE
+from workers.contract.messages import FailureClass, FollowUp, Incident, NodeReport, Outcome, RankReport, RankState, RunEnded
+from workers.contract.timesheet import Bucket
+
+
+@pytest.fixture
+def job(store: SqlStore) -> Placed:
+    return Placed(store, labels={"team": "vision"})
+
+
+def test_the_verdict_comes_from_the_last_attempt_that_trained(job: Placed) -> None:
+    for number, times in enumerate([StepTimes(100, 100, checkpoint=50), StepTimes(100, 100, data_wait=50), None], 1):
+        ranks = (RankReport(0, 0, "n0", 0, 0, 1, RankState.RUNNING, recent_times=times),)
+        job.store.save_step(JobStep(job.store.job(job.id), make.attempt(number=number, ranks=ranks)), FENCE)
+    assert job.costs().ledger(job.store.job(job.id)).verdict.kind == "data"
+
+
+@pytest.mark.parametrize(
+    ("spent", "kind", "advice"),
+    [
+        ({"data_wait": 300, "between_steps": 200}, "data_wait", "Load the next batch in the background"),
+        ({"data_wait": 200, "between_steps": 300}, "between_steps", "Evaluate less often"),
+        ({"recovery": 300}, "recovery", "See what failed with `keepstep incidents job-a"),
+    ],
+)
+def test_the_advice_is_about_the_largest_waste(job: Placed, spent: dict[str, Any], kind: str, advice: str) -> None:
+    ranks = (RankReport(0, 0, "n0", 0, 0, 1, RankState.RUNNING, recent_times=StepTimes(100, 100, data_wait=50)),)
+    job.report(sheet(productive=500, steps=100, **spent), ranks=ranks)
+    ledger = job.costs().ledger(job.store.job(job.id))
+    assert (ledger.verdict.kind, ledger.largest_waste.kind, ledger.largest_waste.next_step[: len(advice)]) == ("data", kind, advice)
+
+
+@pytest.mark.parametrize(("restored", "lost_hours"), [(0, 2.25), pytest.param(None, 0, id="the script saves its own state")])
+def test_the_unsaved_steps_of_a_failed_job_are_written_off_over_several_hours(job: Placed, restored: int | None, lost_hours: float) -> None:
+    ranks = (RankReport(0, 0, "n0", 0, 0, 1, RankState.EXITED, restored=restored),)
+    facts = {"best_step": 400, "checkpoint_step": 100 if restored == 0 else None, "ranks": ranks}
+    job.report(sheet(productive=2 * HOUR, data_wait=HOUR, steps=400), outcome=Outcome.FAILED, reason="UserError", **facts)
+    job.look(3 * HOUR + 1, make.ABSENT)
+    totals = job.totals()
+    assert (totals.held_s, totals.seconds.get(Bucket.REPEATED_STEPS, 0)) == pytest.approx((3 * HOUR, lost_hours * HOUR))
+    assert totals.goodput() == pytest.approx(2 / 3 * (3 - lost_hours) / 3)
+
+
+@pytest.mark.parametrize(
+    ("spent", "state"),
+    [
+        ({"startup": 300, "steps": 100}, JobState.SUCCEEDED),
+        ({"moving": 300, "steps": 100}, JobState.RUNNING),
+        ({"between_steps": 300, "steps": 100}, JobState.FAILED),
+        ({"between_steps": 300, "steps": 1}, JobState.RUNNING),
+    ],
+)
+def test_no_advice_where_the_owner_cannot_act(job: Placed, spent: dict[str, Any], state: JobState) -> None:
+    job.report(sheet(productive=500, **spent))
+    ledger = job.costs().ledger(replace(job.store.job(job.id), state=state))
+    assert (ledger.largest_waste.next_step, ledger.verdict.next_step) == ("", "")
+
+
+@pytest.mark.parametrize(
+    ("outages", "expected"),
+    [
+        pytest.param([(100, 110), (200, 230)], [20, 60], id="by their length"),
+        pytest.param([(100, 140), (110, 140)], [20, 60], id="the next failure ends one"),
+        pytest.param([(1010, 1020), (5000, 5010)], [80, 0], id="the node's clock is ahead"),
+        pytest.param([(100, 130), (5000, None)], [30, 50], id="unsaved steps belong to the last"),
+    ],
+)
+def test_incidents_divide_what_was_lost_to_failures(job: Placed, outages: list[tuple[int, int | None]], expected: list[int]) -> None:
+    job.report(sheet(productive=920, recovery=20, repeated_steps=60))
+    hang = Incident(job.id, 1, 0, START, "hang", FailureClass.USER, "", FollowUp.RESTART, stacks={0: "main"}, lost_steps=5)
+    incidents = tuple(replace(hang, generation=n, at=START + at, recovered_at=end and START + end) for n, (at, end) in enumerate(outages))
+    job.store.save_step(JobStep(job.store.job(job.id), None, incidents=incidents), FENCE)
+    assert (job.store.incident(job.id, 1, 0), job.store.brief_incidents(job.id)[0]) == (incidents[0], replace(incidents[0], stacks={}))
+    assert [job.costs().of_incident(incident).held_s for incident in incidents] == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        pytest.param({"idle": {2}}, {2: "spare"}, id="spare"),
+        pytest.param({"next_index": 2}, {2: "spare"}, id="spare just granted"),
+        pytest.param({"draining": {1}}, {2: "moving"}, id="planned drain"),
+        pytest.param({"draining": {1}, "sick": {1: "XID"}}, {2: "recovery"}, id="warms up for a sick node"),
+        pytest.param({"gone": {1}, "next_index": 2, "missing": 1}, {2: "recovery"}, id="just granted for a lost node"),
+        pytest.param({"draining": {2}, "sick": {2: "XID"}}, {2: "recovery"}, id="the sick node hands over"),
+        pytest.param({"gone": {2}, "sick": {2: "XID"}}, {}, id="it has left"),
+        pytest.param({"lineup": None, "idle": {2}}, {2: "spare"}, id="coordinator of 0.2"),
+    ],
+)
+def test_nodes_that_do_not_train(changes: dict[str, Any], expected: dict[int, str]) -> None:
+    report = NodeReport(frozenset({0, 1, 2}), 3, lineup=frozenset({0, 1}))
+    assert classify_extra_nodes({0, 1, 2}, replace(report, **changes)) == expected
+
+
+def test_attempts_hold_nodes_until_they_end(job: Placed) -> None:
+    expected = [(replace(job.store.attempt(job.id, 1), nodes=()), "", "default")]
+    assert job.store.ledger.holding_attempts([job.id], []) == job.store.ledger.holding_attempts([], ["default"]) == expected
+    assert job.store.ledger.holding_attempts(["job-b"], ["vision"]) == []
+    job.report(sheet(productive=10), **DONE)
+    assert job.store.ledger.holding_attempts([job.id], []) == []
+
+
+def test_a_job_of_less_than_a_second(job: Placed) -> None:
+    job.report(sheet(opened=0.1, startup=0.1, unmeasured=0.2), **DONE)
+    totals = job.totals(Price(gpu_hour=HOUR))
+    assert totals.seconds == pytest.approx({"startup": 0.2, "unmeasured": 0.2}, abs=1e-5)
+    assert (totals.cost(), totals.goodput(), totals.cost_per_1000_steps) == (pytest.approx(0.8), None, None)
+
+
+def test_a_price_changes_in_the_middle(job: Placed) -> None:
+    job.report(sheet(productive=1800, steps=100))
+    job.report(sheet(productive=5400, recovery=1800, steps=400), **DONE)
+    old, new = Price(gpu_hour=2), Price(gpu_hour=10, valid_from="2027-01-16")
+    totals = job.totals(old, new)
+    assert (totals.cost(), totals.cost(FAILURES), totals.cost_per_1000_steps, totals.goodput()) == pytest.approx((32, 10, 80, 22 / 32))
+    assert (job.totals(new).cost(), job.totals(new).missing_prices) == (pytest.approx(30), {"gpu_hour for H100"})
+    days, _ = job.costs(old, new).usage("day")
+    assert [(day.key, day.totals.held_s, day.totals.steps) for day in days] == [("2027-01-15", 1800, 100), ("2027-01-16", 5400, 300)]
+    assert job.costs().usage("job", START + 1800, START + 5400)[1].held_s == HOUR
+
+
+def test_a_silence_turns_out_to_be_a_hang_after_the_hour_and_the_nodes_have_changed(job: Placed) -> None:
+    job.report(sheet(productive=1700, pending_s=200), nodes=NodeReport(frozenset([0]), 2))
+    job.report(sheet(productive=1700, recovery=300))
+    assert job.totals(Price(gpu_hour=HOUR)).costs == pytest.approx({"productive": 2 * 1700, "recovery": 2 * 200 + 100})
+
+
+def test_time_after_an_unseen_end_is_refunded(job: Placed) -> None:
+    job.report(sheet(productive=1780))
+    job.look(1820, replace(make.SILENT, watched_s=1820))
+    assert job.totals().seconds == {"productive": 1780, "unmeasured": 40}
+    job.report(replace(sheet(productive=1790), age_s=1830), **DONE)
+    assert job.totals().seconds == {"productive": 1790}
+
+
+def test_an_outcome_from_storage_corrects_the_attempt_that_seemed_lost(job: Placed) -> None:
+    job.report(sheet(productive=100, pending_s=5, steps=10))
+    for _ in ("lost", "removed", "placed"):
+        job.look(9 * HOUR, make.absent(for_s=3))
+    assert job.totals().seconds == {"productive": 100, "recovery": 5}
+    ended = RunEnded(job.id, 1, 0, Outcome.SUCCEEDED, Reason.COMPLETED, "", None, sheet(productive=2 * HOUR, steps=720))
+    for more in ({}, DONE):
+        job.report(sheet(opened=9 * HOUR, recovery=3), attempt=2, run_ended=ended, **more)
+        assert (job.totals().seconds, job.totals().steps) == (pytest.approx({"productive": 2 * HOUR, "recovery": 3}), pytest.approx(720))
+
+
+def test_a_timesheet_that_starts_over_is_added(job: Placed) -> None:
+    job.report(sheet(productive=8, steps=8))
+    assert not job.report(sheet(productive=10, steps=10)).periods, "these steps are only in the meter"
+    job.report(sheet(opened=15, productive=20, steps=20))
+    assert (job.totals().seconds, job.totals().steps) == ({"productive": 30, "recovery": 5}, 30)
+
+
+def test_the_delay_of_such_a_timesheet_is_not_booked_twice(job: Placed) -> None:
+    job.report(sheet(productive=10))
+    job.look(18, replace(make.seen(version=2, timesheet=sheet(opened=15, productive=1)), watched_s=18))
+    assert job.totals().seconds == {"productive": 11, "recovery": 5}
+
+
+@pytest.mark.parametrize(("watched_s", "billed_s"), [(50, 50), (12, 25)])
+def test_a_wrong_clock_does_not_inflate_the_start(job: Placed, watched_s: float, billed_s: float) -> None:
+    """The job pays the timesheet's 10 s, plus the time that the server watched before it or ``UNWATCHED_START_S``, whichever is more."""
+    job.look(1010, replace(make.seen(version=1, timesheet=sheet(opened=1000, startup=10)), watched_s=watched_s))
+    assert job.totals().seconds == {"startup": billed_s}
+
+
+def test_a_job_without_news_is_saved_rarely_and_keeps_few_periods_open(job: Placed) -> None:
+    job.report(sheet(Bucket.UNMEASURED, 1))
+    assert not job.report(sheet(Bucket.UNMEASURED, 29), news=False).changed
+    job.report(sheet(Bucket.UNMEASURED, 100 * HOUR), news=False)
+    step = job.report(sheet(Bucket.UNMEASURED, 100 * HOUR + 30), news=False)
+    assert (len(step.periods), len(step.attempt.meter.open)) == (1, 7)
+    job.report(sheet(unmeasured=101 * HOUR, ending=2), **DONE)
+    assert job.totals().seconds == pytest.approx({"unmeasured": 101 * HOUR, "ending": 2})
+
+
+def test_usage_outlives_its_jobs(job: Placed, store: SqlStore) -> None:
+    job.report(sheet(productive=10), **DONE)
+    Placed(store, "job-b", labels={"team": "vision", "user": "b"}).report(sheet(productive=20))
+    Placed(store, "job-c").report(sheet(productive=40))
+    store.delete_job(job.id)
+    groups, whole = job.costs().usage("label:team")
+    assert [(group.key, group.totals.held_s) for group in groups] == [(None, 40), ("vision", 30)]
+    assert whole.held_s == job.costs().overall().held_s == 70
+
+
+def test_a_large_job_weighs_more_in_goodput(job: Placed, store: SqlStore) -> None:
+    job.report(sheet(productive=100, steps=1), **DONE)
+    Placed(store, "job-b", resources={"nodes": 1, "gpus_per_node": 8}).report(sheet(productive=10, data_wait=90, steps=1), **DONE)
+    assert job.costs().usage("job")[1].goodput() == pytest.approx((2 * 100 + 8 * 10) / 1000)
+
+
+FORGED = {
+    "too long": (1, sheet(productive=1000 * HOUR)),
+    "too short": (1, sheet()),
+    "not a number": (1, sheet(productive=float("nan"))),
+    "negative": (1, sheet(productive=1e6, recovery=1200 - 1e6)),
+    "steps": (1, sheet(productive=1000, steps=10**400)),
+    "attempt": (-(10**30), sheet(productive=1000)),
+}
+
+
+@pytest.mark.parametrize("forgery", FORGED)
+def test_a_forged_timesheet_from_storage_is_ignored(job: Placed, forgery: str) -> None:
+    job.report(sheet(productive=1000))
+    for _ in ("lost", "removed", "placed"):
+        job.look(HOUR, make.absent(for_s=3))
+    attempt, forged = FORGED[forgery]
+    ended = RunEnded(job.id, attempt, 0, Outcome.SUCCEEDED, Reason.COMPLETED, "", None, forged)
+    job.report(sheet(opened=HOUR, recovery=3), attempt=2, run_ended=ended, **DONE)
+    assert job.totals().seconds == pytest.approx({"productive": 1000, "recovery": 3})

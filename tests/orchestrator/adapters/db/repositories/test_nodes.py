@@ -1,0 +1,201 @@
+"""Node rules over both databases: servers that die or lose the lease, and people who get in between."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine, update
+
+from orchestrator.adapters.db.repositories.leases import SqlLeases
+from orchestrator.adapters.db.repositories.nodes import SqlNodes
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.db.tables import NODES
+from orchestrator.core.actions import JobStep
+from orchestrator.core.model.entities import Node, World
+from orchestrator.core.nodes.availability import apply_cordons
+from orchestrator.core.placement.queue import decide_queue
+from orchestrator.errors import Conflict, LeaseLost
+from orchestrator.loop.node_pass import MAX_CALLS, NodePass
+from orchestrator.services.node_service import NodeService
+from tests.orchestrator.adapters.db.values import new_job, submitted
+from tests.orchestrator.core.nodes.fleet import PASSED, failure, fault
+from tests.orchestrator.make import ANN, job, node
+from tests.simulation.clock import SimClock, at_once
+from workers.contract.health import CheckLevel, CheckResult, HealthReport, Usage
+from workers.contract.messages import FailureClass
+
+
+class Site:
+    """A control plane whose nodes and monitors are simulated. Like a real monitor, these latch a fault in the server's memory."""
+
+    def __init__(self, engine: Engine, size: int = 3, gpus: int = 0) -> None:
+        self.engine, self.store, self.clock, self.sick = engine, SqlNodes(engine), SimClock(), set[str]()
+        self.listed = tuple(node(f"n{n}", gpus=gpus) for n in range(size))
+        self.service = NodeService(self.store, self, self.clock, threading.Event()).acting_for(ANN)
+        self.meanwhile: Any = lambda: None
+        self.restart()
+
+    def restart(self, submit: Any = at_once) -> None:
+        self.server = NodePass(SqlNodes(self.engine), self, self.clock, threading.Event(), submit)
+
+    def look(self) -> World:
+        self.clock.at += 1
+        return self.server.run(World((), {}, {}, self.listed), 0)
+
+    def nodes(self) -> tuple[Node, ...]:
+        return self.listed
+
+    def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:
+        self.meanwhile()
+        sick, healthy = HealthReport((fault(),), "latched", 0), HealthReport((), "", 0, Usage(cpu_percent=50))
+        return {n.name: sick if n.name in self.sick or n.name in memories else healthy for n in self.listed}
+
+    def clear(self, node: str, condition_type: str | None) -> HealthReport:
+        return HealthReport((), "", 0)
+
+    def check(self, node: str, level: CheckLevel) -> tuple[CheckResult, ...]:
+        return PASSED
+
+    def check_network(self, nodes: Sequence[str], partners: Sequence[str]) -> dict[str, CheckResult]:
+        return dict.fromkeys(nodes, replace(PASSED[0], name="network"))
+
+
+def test_the_server_may_die_after_any_pass(engine: Engine) -> None:
+    site = Site(engine)
+    site.look()
+    site.look()
+    for dies_after in range(6):
+        site.sick = {"n0"}
+        for number in range(7):
+            if number == 2:
+                assert site.service.clear("n0", "rebooted").record.wish == "draining"
+            site.look()
+            site.sick = set()
+            if number == dies_after:
+                site.restart()
+        story = [event.reason for event in site.store.history("n0", 100)][1 + 6 * dies_after :]
+        assert story == ["ConditionBegan", "NodeDraining", "Cleared", "ConditionEnded", "CheckEnded", "NodeUncordoned"]
+    assert [result.name for result in site.store.records()["n0"].last_check.results] == ["memory", "network"]
+    assert site.store.usage(["n1"]) == {"n1": Usage(cpu_percent=50)}
+
+
+def test_a_server_that_lost_the_lease_saves_and_starts_nothing(engine: Engine) -> None:
+    site, leases = Site(engine), SqlLeases(engine)
+    site.restart(submit=lambda call: pytest.fail("it started a check"))
+    leases.take(leases.lease(), "another", "cluster")
+    with pytest.raises(LeaseLost):
+        site.look()
+    assert site.store.records() == {}
+
+
+@pytest.mark.parametrize("known", [False, True])
+def test_a_cordon_during_a_pass_is_kept(engine: Engine, known: bool) -> None:
+    site = Site(engine)
+    if known:
+        site.look()
+    site.meanwhile = lambda: site.service.cordon("n1", "new fan")
+    with pytest.raises(Conflict):
+        site.look()
+    assert [n.wish for n in site.look().nodes] == ["schedulable", "cordoned", "schedulable"]
+
+
+def test_the_breaker_stays_until_a_person_resets_it(engine: Engine) -> None:
+    site = Site(engine, 6)
+    site.sick = {"n0", "n1", "n2", "n3"}
+    site.look()
+    site.restart()
+    assert [n.wish for n in site.look().nodes].count("draining") == 3
+    assert "circuit breaker" in site.service.node("n3").advice.next_step
+    site.service.reset_breaker("they are really broken")
+    assert ([n.wish for n in site.look().nodes].count("draining"), site.store.alarms().breaker_since) == (4, None)
+    assert [(e.reason, e.actor) for e in site.store.history(None, 9)] == [("BreakerTripped", "keepstep"), ("BreakerReset", "ann")]
+
+
+def test_checks_that_hang_are_few_and_hold_jobs_up_only_briefly(engine: Engine) -> None:
+    site, started = Site(engine, 20, gpus=8), []
+    site.restart(submit=lambda call: started.append(call) or Future())
+    (answer,) = decide_queue(site.look(), [job()], 0).answers.values()
+    assert answer.message.startswith("nodes n0, n1, n2 and 17 more are in a health check; ")
+    site.clock.at += 30
+    assert (site.look().in_check, len(started)) == (frozenset(), MAX_CALLS)
+
+
+def test_a_damaged_record_keeps_its_cordon(engine: Engine) -> None:
+    site = Site(engine)
+    site.service.cordon("n0", "new fan")
+    with engine.begin() as connection:
+        connection.execute(update(NODES).values(manual="{"))
+    assert site.look().nodes[0].wish == "cordoned"
+    assert site.service.uncordon("n0", "done").advice.status == "healthy"
+
+
+def test_blame_that_moves_gives_one_strike(engine: Engine, store: SqlStore) -> None:
+    site, saved = Site(engine), store.add_job(new_job(0), submitted(new_job(0)), None, "")[0]
+    for verdict in ({"kind": FailureClass.UNKNOWN}, {"cause": "node_lost", "blamed_node": "n1"}):
+        saved = store.save_step(JobStep(saved, None, incidents=(failure(saved.id, at=site.clock.at, **verdict),)), 0)
+        site.look()
+        site.look()
+    assert {name: len(record.strikes) for name, record in site.store.records().items()} == {"n0": 0, "n1": 1, "n2": 0}
+
+
+@pytest.mark.parametrize("cause", ["cannot_start", "start_timeout", "hardware", "signal", "hang", "agent_lost", "node_lost"])
+@pytest.mark.parametrize(
+    ("projects", "users", "wish"),
+    [("aaa", "xyz", "schedulable"), ("abc", "xxx", "schedulable"), ("aab", "xxy", "cordoned")],
+    ids=["one project", "one user", "independent"],
+)
+def test_only_independent_jobs_cordon_a_node(sqlite_store: SqlStore, cause: str, projects: str, users: str, wish: str) -> None:
+    site = Site(sqlite_store.nodes._engine)
+    for number, (project, user) in enumerate(zip(projects, users, strict=True)):
+        new = replace(new_job(number), project=project, user=user)
+        saved, _ = sqlite_store.add_job(new, submitted(new), None, "")
+        incidents = tuple(failure(saved.id, at=site.clock.at, cause=cause, generation=generation) for generation in range(3))
+        sqlite_store.save_step(JobStep(saved, None, incidents=incidents), 0)
+        site.look()
+        site.clock.at += 100
+    assert site.look().nodes[0].wish == wish
+
+
+@pytest.mark.parametrize("old", ["10.0.0.1", "local-1"])
+@pytest.mark.parametrize("person_is_first", [False, True])
+def test_a_machine_keeps_its_record_when_it_gets_its_hosts_name(engine: Engine, old: str, person_is_first: bool) -> None:
+    site = Site(engine)
+    site.listed, site.sick = (node(old),), {old}
+    site.look()
+    site.service.cordon(old, "new fan")
+    history = site.store.history(old, 100)
+    site.listed = (node("head", cpus=0, head=True), node("gpu-1"))
+    assert apply_cordons(World((), {}, {}, site.listed), site.store.records(), 0).nodes[1].wish == "draining"
+    if person_is_first:
+        site.service.check("10.0.0.1", "is it well?")
+    assert site.look().nodes[1].wish == "draining"
+    (record,) = site.service.stored_records()
+    assert (record.name, record.manual.reason, record.reported) == ("gpu-1", "new fan", (fault(),))
+    assert site.store.history("gpu-1", 100)[: len(history)] == [replace(event, node="gpu-1") for event in history]
+
+
+def test_all_workers_of_a_machine_are_stored_and_listed(engine: Engine) -> None:
+    site = Site(engine)
+    site.listed = tuple(replace(node(node_id, cpus=cpus), name="gpu-1") for node_id, cpus in (("a", 2), ("b", 6), ("api", 0)))
+    site.look()
+    assert site.service.cordon("a", "new fan").record.seen.id == "a"
+    assert [(view.record.seen.cpus, view.advice.status) for view in site.service.nodes()] == [(2, "cordoned"), (6, "cordoned")]
+    assert [worker.id for worker in SqlNodes(engine).records()["gpu-1"].workers] == ["a", "b"]
+
+
+def test_the_first_machine_keeps_its_record_when_the_cluster_closes_and_opens(engine: Engine) -> None:
+    site = Site(engine)
+    opened = (node("head", cpus=0, head=True), node("gpu-1"), replace(node("gpu-2"), address="10.0.0.2"))
+    closed = tuple(replace(one, id=f"new-{one.id}", address="127.0.0.1") for one in (opened[0], node("local-1")))
+    site.listed = opened
+    site.look()
+    site.service.cordon("gpu-1", "new fan")
+    for listed in (closed, opened):
+        site.listed = listed
+        assert site.look().nodes[1].wish == "cordoned"
+        assert {record.name for record in site.service.stored_records()} == {listed[1].name, "gpu-2"}

@@ -1,0 +1,88 @@
+"""A submit and the removal of its data never both succeed, in SQLite and in PostgreSQL."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from threading import Barrier
+
+import pytest
+from sqlalchemy import Engine, insert
+
+from keepstep.snapshot.formats.checkpoint_format import folder_name
+from orchestrator.adapters.db.rows import row
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.db.tables import JOBS
+from orchestrator.core.spec.errors import InvalidSpec
+from orchestrator.core.submission.references import DataReference, ReferenceKind
+from orchestrator.errors import Gone
+from orchestrator.services.jobs.references import DataReferences
+from orchestrator.services.jobs.submission import new_job_id
+from tests.orchestrator.adapters.db.values import T0, new_job, submitted
+from tests.orchestrator.make import ROOTS, spec
+from workers.contract.messages import CheckpointRecord
+
+CHECKPOINT = folder_name(5, 1, 0)
+Removal = tuple[DataReference, Callable[[], object]]
+
+
+def add_job(store: SqlStore, *references: DataReference, member_of: str = "") -> str:
+    job = replace(new_job(1), id=new_job_id(), member_of=member_of)
+    return store.add_job(job, submitted(job), None, "h", by_path=references)[0].id
+
+
+def delete_set(store: SqlStore) -> Removal:
+    set_id = add_job(store)
+    return DataReference(ReferenceKind.INPUT, add_job(store, member_of=set_id)), partial(store.begin_delete, set_id, T0)
+
+
+def delete_upload(store: SqlStore) -> Removal:
+    upload_id = f"{new_job_id()}-0123456789abcdef"
+    return DataReference(ReferenceKind.INPUT, f"upload://{upload_id}"), partial(store.references.begin_upload_deletion, upload_id)
+
+
+def unpin(store: SqlStore) -> Removal:
+    job_id = add_job(store)
+    url = f"/{job_id}/checkpoints/{CHECKPOINT}"
+    store.relist(job_id, [CheckpointRecord(job_id, 1, 0, 5, url, 1, 1, 1, T0, 0.1)], ())
+    store.save_pin(job_id, url, T0)
+    return DataReference(ReferenceKind.START_FROM, job_id, CHECKPOINT), partial(store.references.begin_unpin, job_id, url)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("prepare", [delete_set, delete_upload, unpin])
+def test_either_the_submit_or_the_removal_wins(store: SqlStore, prepare: Callable[[SqlStore], Removal]) -> None:
+    start = Barrier(2)
+
+    def submit(reference: DataReference) -> bool:
+        start.wait()
+        try:
+            return bool(add_job(store, reference))
+        except (Gone, InvalidSpec):
+            return False
+
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(10):
+            reference, remove = prepare(store)
+            accepted = pool.submit(submit, reference)
+            start.wait()
+            dependents = remove()
+            assert accepted.result() == bool(dependents)
+
+
+def test_a_pin_that_comes_after_the_deletion_began_fails(store: SqlStore) -> None:
+    job_id = add_job(store)
+    store.begin_delete(job_id, T0)
+    assert not store.save_pin(job_id, f"/{job_id}/checkpoints/{CHECKPOINT}", T0)
+
+
+def test_several_servers_record_old_jobs_at_once(engine: Engine, store: SqlStore) -> None:
+    old = row(JOBS, replace(new_job(1), spec=spec(bundle="a" * 64))) | {"metrics": "garbage"}
+    with engine.begin() as connection:
+        connection.execute(insert(JOBS), [old, row(JOBS, new_job(2)) | {"spec": "{}"}])
+    with ThreadPoolExecutor(4) as pool:
+        answers = [pool.submit(DataReferences(store, ROOTS).list_needed_sources) for _ in range(4)]
+    assert [answer.result() for answer in answers] == [{"a" * 64}] * 4
+    assert store.references.list_unrecorded() == [new_job(2).id]

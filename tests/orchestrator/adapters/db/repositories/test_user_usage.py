@@ -1,0 +1,44 @@
+"""Both databases count a user's jobs and bytes correctly, also for concurrent requests."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from threading import Barrier
+
+from sqlalchemy import Engine, insert
+
+from orchestrator.adapters.db.engine import writing
+from orchestrator.adapters.db.store import SqlStore
+from orchestrator.adapters.db.tables import USERS
+from orchestrator.core.access.user_limits import UserLimits
+from orchestrator.errors import Refused
+from tests.orchestrator.adapters.db.values import new_job, submitted
+
+
+def test_concurrent_submits_cannot_pass_the_limit(store: SqlStore, engine: Engine) -> None:
+    with writing(engine) as connection:
+        connection.execute(insert(USERS).values(name="ann", role="submitter", projects="[]", created_at=0))
+    together = Barrier(6)
+
+    def submit(number: int) -> str:
+        job = replace(new_job(number), user="ann")
+        together.wait()
+        try:
+            store.add_job(job, submitted(job), None, "h", limits=UserLimits(waiting_jobs=2))
+        except Refused as error:
+            return error.code
+        return "added"
+
+    with ThreadPoolExecutor(6) as pool:
+        assert sorted(pool.map(submit, range(6))) == ["added"] * 2 + ["too_many_jobs"] * 4
+
+
+def test_an_item_counts_for_each_sender_until_it_is_removed(store: SqlStore) -> None:
+    store.stored_bytes.add("ann", "upload", 2**40)
+    store.stored_bytes.add("ann", "upload", 2**40)
+    store.stored_bytes.set("ann", "bundle", 5)
+    store.stored_bytes.set("bob", "upload", 7)
+    assert [store.stored_bytes.total(user) for user in ("ann", "bob")] == [2**41 + 5, 7]
+    store.projects.forget(["upload"])
+    assert [store.stored_bytes.total(user) for user in ("ann", "bob")] == [5, 0]

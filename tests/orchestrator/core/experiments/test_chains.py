@@ -1,0 +1,100 @@
+"""Jobs with ``after``."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from orchestrator.core.lifecycle.group_spec import group_spec
+from orchestrator.core.model.states import JobState
+from orchestrator.core.spec.changes import with_changes
+from orchestrator.core.spec.errors import InvalidSpec
+from orchestrator.errors import Refused
+from orchestrator.services.jobs.experiment_admission import equipped
+from tests.orchestrator.core.experiments.conftest import Lab
+from tests.orchestrator.make import ROOTS, spec
+
+S = JobState
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("early", [False, True], ids=["submitted before its end", "submitted after it"])
+@pytest.mark.parametrize(("end", "run"), [(S.SUCCEEDED, "succeeded ended"), (S.FAILED, "failed ended"), (S.CANCELLED, "ended")])
+def test_the_end_of_the_parent_decides(lab: Lab, end: JobState, run: str, early: bool) -> None:
+    parent = lab.submit(name="prepare", success={"steps": 21 if end is S.FAILED else 20})
+    if end is S.CANCELLED:
+        lab.service.cancel(parent.id)
+    if early:
+        lab.until(parent)
+    children = {state: lab.submit(after=[{"job": "prepare", "state": state}]) for state in ("succeeded", "failed", "ended")}
+    lab.submit(name="prepare", command=["train", "9999"])  # takes the name
+    ended_at = lab.until(parent).ended_at or 0.0
+    lab.look()
+    for state, child in children.items():
+        if state in run:
+            assert (lab.until(child).started_at or 0.0) > ended_at
+        else:
+            child = lab.get(child)
+            assert (child.state, child.reason, f"prepare ({parent.id}) ended as {end}" in child.message) == (
+                S.CANCELLED,
+                "ParentEnded",
+                True,
+            )
+
+
+@pytest.mark.slow
+def test_a_suspension_or_restart_is_no_end_and_the_wait_is_not_time_in_the_queue(lab: Lab) -> None:
+    parent = lab.submit(command=["train", "300"])
+    child = lab.submit(name="b", after=[{"job": parent.id, "state": "ended"}])
+    assert lab.planner.plan(spec(after=[{"job": child.id}])).message == f"waits until b ({child.id}) has succeeded"  # type: ignore[union-attr]
+    lab.until(parent, lambda job: job.step)
+    lab.drills.drill(parent.id, "kill", 0)
+    lab.until(parent, lambda job: job.restarts)
+    lab.service.suspend(parent.id)
+    lab.look(20, 100)
+    assert (lab.get(child).state, lab.get(child).reason) == (S.PENDING, "WaitingForJob")
+    lab.service.resume(parent.id)
+    assert lab.until(child).waits.queued_s < 5
+
+
+def test_a_cancel_runs_down_the_chain_and_through_a_sweep(lab: Lab) -> None:
+    first = lab.submit()
+    second = lab.submit(after=[{"job": first.id}], sweep={"parameters": {"X": [1]}})
+    third = lab.submit(after=[{"job": second.id}])
+    lab.service.cancel(first.id)
+    lab.look(3)
+    assert (lab.get(third).reason, lab.members(second)) == ("ParentEnded", [])
+
+
+@pytest.mark.slow
+def test_a_child_reads_the_output_of_the_best_member(lab: Lab) -> None:
+    sweep = lab.submit(name="tune", outputs={"model": "out"}, sweep={"parameters": {"X": [1, 5]}, "metric": {"name": "loss"}})
+    inputs = {"model": {"job": "tune", "output": "model"}}
+    with pytest.raises(InvalidSpec, match="add `after"):
+        lab.submit(inputs=inputs)
+    with pytest.raises(InvalidSpec, match="will store no output 'other'"):
+        lab.submit(inputs={"model": {"job": "tune", "output": "other"}}, after=[{"job": "tune"}])
+    child = lab.until(lab.submit(inputs=inputs, after=[{"job": "tune"}]), lambda job: job.attempt)
+    best, attempt = lab.members(sweep)[1].id, lab.store.attempt(child.id, 1)
+    assert attempt is not None
+    assert group_spec(child, attempt, ROOTS).inputs[0].url == f"/storage/jobs/{best}/outputs/model"
+    for needed in (best, sweep.id):
+        with pytest.raises(Refused, match=f"an input of {child.id}"):
+            lab.deletion.delete(needed)
+
+
+def test_an_unknown_parent_is_refused(lab: Lab) -> None:
+    with pytest.raises(InvalidSpec, match=r"after\.0\.job: no job has the id or name 'a'"):
+        lab.submit(after=[{"job": "a"}])
+
+
+@pytest.mark.slow
+def test_the_retry_of_a_sweep_that_reads_a_winner_keeps_its_scores(lab: Lab) -> None:
+    ranked = {"sweep": {"parameters": {"X": [1, 5]}, "metric": {"name": "loss"}}}
+    first = lab.submit(name="tune", outputs={"model": "out"}, **ranked)
+    second = lab.until(lab.submit(inputs={"model": {"job": "tune", "output": "model"}}, after=[{"job": "tune"}], **ranked))
+    resolved = with_changes(second.spec, {"inputs": {"model": {"job": lab.members(first)[1].id, "output": "model"}}})
+    state = equipped(replace(second, spec=resolved), second).set_state
+    assert state is not None
+    assert state.started == 2

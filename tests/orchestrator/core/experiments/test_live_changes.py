@@ -1,0 +1,58 @@
+"""What `keepstep set` may change in an active job or sweep, and who may do it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from orchestrator.core.access.permissions import UserRole
+from orchestrator.core.spec.errors import InvalidSpec
+from orchestrator.errors import Forbidden
+from orchestrator.principal import Principal
+from tests.orchestrator.core.experiments.conftest import Lab
+from tests.orchestrator.make import spec
+
+SECRETS = {"TOKEN": "old-value", "OTHER": "kept-value"}
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"priority": 101},
+        {"restart.max_user_errors": -1},
+        {"resources.nodes": 2},
+        {"restart": {"stop_on_nan": True}},
+        {"secrets.TOKEN": None},
+        {"secrets.TOKEN": ["hush"]},
+        {"secrets.hush": "hush"},
+    ],
+)
+def test_refusals_quote_no_secret(lab: Lab, changes: dict[str, Any]) -> None:
+    job, _ = lab.submission.submit(spec(secrets=SECRETS), None, "")
+    with pytest.raises(InvalidSpec) as refusal:
+        lab.service.change(job.id, changes)
+    assert "hush" not in str(refusal.value)
+
+
+def test_a_colleague_changes_the_priority_but_no_secret(lab: Lab) -> None:
+    job, _ = lab.submission.submit(spec(secrets=SECRETS), None, "")
+    audited: dict[str, str] = {}
+    colleague = lab.service.acting_for(Principal("sam", "sam", UserRole.SUBMITTER, frozenset({"default"}), facts=audited))
+    assert colleague.change(job.id, {"priority": 70}).spec.priority == 70
+    assert audited["detail"].endswith("set priority to 70")
+    with pytest.raises(Forbidden, match="or an admin"):
+        colleague.change(job.id, {"secrets.TOKEN": "new-value"})
+
+
+@pytest.mark.slow
+def test_running_and_later_members_get_the_changes(lab: Lab) -> None:
+    wanted = spec(command=["train", "40"], secrets=SECRETS, sweep={"parameters": {"X": [1, 2]}, "max_parallel": 1})
+    sweep, _ = lab.submission.submit(wanted, None, "")
+    while not lab.cluster.groups:
+        lab.look()
+    lab.service.change(sweep.id, {"priority": 70, "secrets.TOKEN": "new-value"})
+    while not lab.get(sweep).state.final:
+        lab.look()
+    assert [member.spec.priority for member in lab.members(sweep)] == [70, 70]
+    assert list(lab.cluster.secrets.values()) == [SECRETS | {"TOKEN": "new-value"}] * 2

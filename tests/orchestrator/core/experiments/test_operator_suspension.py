@@ -1,0 +1,61 @@
+"""An owner cannot undo an operator's suspension."""
+
+from __future__ import annotations
+
+import pytest
+
+from orchestrator.core.access.permissions import UserRole
+from orchestrator.core.model.entities import Job
+from orchestrator.core.model.states import Desired, JobState
+from orchestrator.errors import Forbidden
+from orchestrator.principal import Principal
+from tests.orchestrator.core.experiments.conftest import Lab
+from tests.orchestrator.make import spec
+
+OWNER = Principal("sam", "sam", UserRole.SUBMITTER, frozenset({"default"}))
+OPERATOR = Principal("olga", "olga", UserRole.OPERATOR, frozenset({"default"}))
+
+
+def is_suspended(job: Job) -> bool:
+    return job.state is JobState.SUSPENDED
+
+
+@pytest.mark.parametrize("order", [(OPERATOR,), (OWNER, OPERATOR), (OPERATOR, OWNER)], ids=["operator", "owner first", "owner again"])
+def test_only_an_operator_resumes(lab: Lab, order: tuple[Principal, ...]) -> None:
+    owner = lab.service.acting_for(OWNER)
+    job, _ = lab.submission.acting_for(OWNER).submit(spec(), None, "")
+    for principal in order:
+        lab.service.acting_for(principal).suspend(job.id)
+        lab.look()
+    owner.set_max_cost(job.id, 1e6)
+    owner.make_preemptible(job.id)
+    for service in (owner, lab.service):  # the second one resumes the trials of a study
+        with pytest.raises(Forbidden, match=r"suspension by olga .* ask an operator"):
+            service.resume(job.id)
+    lab.look(2)
+    assert is_suspended(lab.get(job))
+    lab.service.acting_for(OPERATOR).resume(job.id)
+    owner.suspend(job.id)
+    assert owner.resume(job.id).desired is Desired.RUN
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("suspends_member", [False, True])
+def test_a_sweep_and_a_retry_are_no_way_around(lab: Lab, suspends_member: bool) -> None:
+    owner = lab.service.acting_for(OWNER)
+    sweep, _ = lab.submission.acting_for(OWNER).submit(spec(command=["train", "900"], sweep={"parameters": {"X": [1]}}), None, "")
+    lab.look(2)
+    (member,) = lab.members(sweep)
+    suspended, other = (member, sweep) if suspends_member else (sweep, member)
+    lab.service.acting_for(OPERATOR).suspend(suspended.id)
+    lab.until(member, is_suspended)
+    owner.suspend(other.id)
+    owner.resume(other.id)
+    lab.look(3)
+    assert is_suspended(lab.get(member))
+    owner.cancel(sweep.id)
+    lab.until(sweep)
+    for job in (sweep, member):
+        with pytest.raises(Forbidden, match="to retry it"):
+            lab.submission.acting_for(OWNER).retry(job.id)
+    assert lab.submission.acting_for(OPERATOR).retry(sweep.id)[1]

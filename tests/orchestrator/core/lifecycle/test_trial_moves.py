@@ -1,0 +1,181 @@
+"""When a job leaves a node, whom it blames afterwards, and when it reports a slowdown. Each letter is a node with one rank."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from keepstep.protocol.report import StepTimes
+from orchestrator.core.lifecycle.decision import JobDecision
+from orchestrator.core.lifecycle.reports import learn
+from orchestrator.core.lifecycle.trial_moves import find_unwanted
+from orchestrator.core.model.states import JobState
+from orchestrator.core.model.workloads import Rules
+from orchestrator.core.placement.requests import waiting_request
+from tests.orchestrator.core.nodes.fleet import failure
+from tests.orchestrator.make import NOW, attempt, job, report
+from workers.contract.messages import FailureClass, GroupEvent, NodePlace, NodeReport, RankReport, RankState
+from workers.contract.protection import ProtectionState
+from workers.contract.timesheet import Bucket, Timesheet
+from workers.policy.diagnosis.protection import SNAPSHOTS
+
+
+class Training:
+    def __init__(self, nodes: str = "ab", has_snapshots: bool = True) -> None:
+        self.job = job(JobState.RUNNING, protection=ProtectionState(SNAPSHOTS if has_snapshots else None))
+        self.nodes, self.seconds, self.events = nodes, 0, list[str]()
+
+    def train(self, seconds: int, step_s: float = 1, slow: str = "", median_s: float | None = None, **news: Any) -> None:
+        """The other ranks need 1 s, and wait for the ``slow`` one."""
+        places, ranks = tuple(NodePlace(n, name, name) for n, name in enumerate(self.nodes)), []
+        for n, name in enumerate(self.nodes):
+            times = StepTimes(100, 100 * step_s, 0, 100 * (step_s - 1) if slow not in ("", name) else 0)
+            ranks.append(RankReport(n, n, name, 0, 0, 1, RankState.RUNNING, step_seconds=median_s or step_s, recent_times=times))
+        indexes = frozenset(range(len(places)))
+        for _ in range(seconds // 10):
+            self.seconds += 10
+            d = JobDecision(self.job, attempt(nodes=places), NOW + self.seconds)
+            sheet = Timesheet({Bucket.PRODUCTIVE: self.seconds}, steps=self.seconds)
+            learn(d, report(ranks=tuple(ranks), timesheet=sheet, nodes=NodeReport(indexes, len(places), lineup=indexes), **news))
+            self.job, self.attempt = d.job, d.attempt
+            self.events += [f"{event.reason}: {event.message}" for event in d.step().events]
+
+    def crash(self, nodes: str, **changes: Any) -> None:
+        """30 s apart, each in another attempt, and each reported three times."""
+        for name in nodes:
+            facts = {"signal": 11, "blamed_rank": 0, "blamed_node": name, "attempt": self.seconds + 1, "recovered_at": NOW + self.seconds}
+            self.train(30, incidents=(replace(failure(**facts), **changes),))
+
+    @property
+    def unwanted(self) -> str:
+        index = find_unwanted(self.job, self.attempt, NOW + self.seconds)
+        return "" if index is None else self.nodes[index]
+
+    @property
+    def blamed(self) -> str:
+        return "".join(result.node_id for result in self.job.turn.node_history.results if result.has_helped)
+
+    def count(self, words: str) -> int:
+        return sum(words in event for event in self.events)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "crashes", "changes", "unwanted"),
+    [
+        ("ab", "bb", {}, ""),
+        ("ab", "bbb", {}, "b"),
+        ("a", "aaaaaa", {"cause": "hardware", "signal": None}, "a"),
+        ("ab", "babb", {}, "b"),
+        ("ab", "ababbaab", {}, ""),
+        ("ab", "ababababbbbb", {}, "b"),
+        ("ab", "bbbb", {"signal": 9}, ""),
+        ("ab", "bbbb", {"cause": "hang"}, ""),
+        ("ab", "bbb", {"cause": "hang", "kind": FailureClass.UNKNOWN}, "b"),
+        ("ab", "bbbb", {"drill": "hang"}, ""),
+        ("ab", "bbbb", {"cause": "agent_lost", "blamed_rank": None}, ""),
+    ],
+)
+def test_which_crashes_move_a_job(nodes: str, crashes: str, changes: dict[str, Any], unwanted: str) -> None:
+    training = Training(nodes)
+    training.crash(crashes, **changes)
+    assert (training.unwanted, len(training.events)) == (unwanted, len(unwanted))
+    assert waiting_request(training.job, None, Rules(), NOW).avoided == set(unwanted)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "crashes", "seconds", "blamed", "words"),
+    [
+        ("ac", "", 130, "", "tries another node"),
+        ("ac", "", 160, "b", "well since it left node b"),
+        ("ac", "c", 160, "b", "well since"),
+        ("ac", "cccccc", 300, "", "your script"),
+        ("ab", "", 160, "", "stays there"),
+        ("a", "", 300, "", "tries another node"),
+    ],
+)
+def test_the_verdict_after_crashes(nodes: str, crashes: str, seconds: int, blamed: str, words: str) -> None:
+    training = Training()
+    training.crash("bbb")
+    training.nodes = nodes
+    training.train(10)
+    training.crash(crashes)
+    training.train(seconds)
+    assert (training.blamed, training.unwanted, training.count("tries another")) == (blamed, "", 1)
+    assert words in training.events[-1]
+
+
+@pytest.mark.parametrize(
+    ("stretches", "unwanted"),
+    [
+        pytest.param([(150, 3, "b")], "b", id="it stays slow"),
+        pytest.param([(80, 3, "b"), (80, 1)] * 3, "", id="busy moments"),
+        pytest.param([(40, 3, "a"), (40, 3, "b")] * 5, "", id="nodes take turns"),
+        pytest.param([(900, 1.15, "b")], "", id="a little slower"),
+        pytest.param([(300, 3, "a", 1)], "", id="one long evaluation on rank 0"),
+        pytest.param([(300, 3)], "", id="all are slow"),
+        pytest.param([(600, 3, "b"), (70, 1)], "", id="it recovers before a node is free"),
+    ],
+)
+def test_which_slowness_moves_a_job(stretches: list[tuple[Any, ...]], unwanted: str) -> None:
+    training = Training()
+    for stretch in stretches:
+        training.train(*stretch)
+    assert training.unwanted == unwanted
+    assert training.count("tries another") == (stretches[0] in [(150, 3, "b"), (600, 3, "b")])
+
+
+@pytest.mark.parametrize(
+    ("step_s", "slow", "words"), [(1, "", "well since"), (3, "c", "your script"), (3, "a", "help. KeepStep blames no")]
+)
+def test_the_verdict_after_slowness(step_s: float, slow: str, words: str) -> None:
+    training = Training()
+    training.train(150, 3, "b")
+    training.nodes = "ac"
+    training.train(600, step_s, slow)
+    assert (training.blamed, len(training.events), training.count(words)) == ("" if slow else "b", 2, 1)
+
+
+def test_a_job_without_snapshots_moves_only_at_a_failure() -> None:
+    training = Training(has_snapshots=False)
+    training.train(300, 3, "b")
+    assert not training.events
+    training.crash("bbb")
+    assert (training.unwanted, training.count("at its next failure")) == ("b", 1)
+    assert find_unwanted(training.job, training.attempt, NOW + 7200) is None
+
+
+@pytest.mark.parametrize(
+    ("stretches", "slowdowns"),
+    [
+        pytest.param([(120, 1), (600, 1.3)], 1, id="once"),
+        pytest.param([(200, 1), (200, 2)] * 2, 2, id="two episodes"),
+        pytest.param([(120, 1), (600, 1.2)], 0, id="less than a fifth"),
+        pytest.param([(120, 1), (100, 5)] * 2, 0, id="short"),
+        pytest.param([(60, 0.1), (300, 1)], 0, id="fast first steps"),
+        pytest.param([(120, 1), (300, 3, "", 1)], 0, id="evaluations"),
+    ],
+)
+def test_slowdowns(stretches: list[tuple[Any, ...]], slowdowns: int) -> None:
+    training = Training()
+    for stretch in stretches:
+        training.train(*stretch)
+    assert training.count("Slowdown: ") == training.count("Computing takes") == slowdowns
+
+
+@pytest.mark.parametrize(("nodes", "events"), [("a", ()), ("ab", (GroupEvent(1, NOW, "StageStarted", ""),))], ids=["resize", "stage"])
+def test_other_work_has_its_own_speed(nodes: str, events: tuple[GroupEvent, ...]) -> None:
+    training = Training()
+    training.train(200)
+    training.nodes = nodes
+    training.train(10, events=events)
+    training.train(300, 2)
+    assert not training.count("Slowdown")
+
+
+@pytest.mark.parametrize(("seconds", "slowdowns"), [(200, 0), (900, 1)])
+def test_a_node_that_is_slow_from_the_start_is_reported_if_the_job_cannot_leave(seconds: int, slowdowns: int) -> None:
+    training = Training()
+    training.train(seconds, 3, "b")
+    assert (training.unwanted, training.count("Slowdown: the job keeps waiting for node b")) == ("b", slowdowns)

@@ -1,0 +1,106 @@
+"""Without a person, a cluster gets its nodes back, and one job cannot take them away."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+
+from orchestrator.core.model.claims import Turn
+from orchestrator.core.model.node_history import MoveResult, NodeHistory
+from orchestrator.core.nodes import availability
+from orchestrator.core.nodes.checks import MAX_RETURNS, PROBATION_S
+from orchestrator.core.nodes.plan import BREAKER_CALM_S
+from orchestrator.core.nodes.records import DAY
+from tests.orchestrator.core.nodes.fleet import PASSED, Fleet, fault
+from tests.orchestrator.make import job, spec
+
+
+def restart(fleet: Fleet, name: str) -> None:
+    fleet.nodes[name] = replace(fleet.nodes[name], id=f"{name} at {fleet.now}")
+    fleet.look(10)
+
+
+@pytest.mark.parametrize(("size", "nodes"), [(3, 2), (3, 3), (4, 2), (4, 3)])
+def test_flapping_never_takes_the_nodes_that_the_only_job_needs(size: int, nodes: int) -> None:
+    fleet, dice = Fleet(size), random.Random(0)
+    fleet.jobs = [job(spec=spec(resources={"nodes": nodes}))]
+    for _ in range(300):
+        restart(fleet, dice.choice(list(fleet.nodes)))
+        assert size - len(fleet.cordoned) >= nodes
+    assert fleet.alarms.breaker_since is None
+
+
+@pytest.mark.parametrize(("nodes", "was_sick", "cordoned"), [(4, False, []), (4, True, ["n0"]), (1, False, ["n0"]), (9, False, ["n0"])])
+def test_only_a_needed_node_that_has_only_flapped_returns_unchecked(nodes: int, was_sick: bool, cordoned: list[str]) -> None:
+    fleet = Fleet(4)
+    for _ in range(3):
+        restart(fleet, "n0")
+    if was_sick:
+        fleet.report(fault("cordon"))
+    fleet.report()
+    assert fleet.cordoned == ["n0"]
+    fleet.jobs = [job(spec=spec(resources={"nodes": nodes}))]
+    for _ in range(2):
+        fleet.look()
+        assert fleet.cordoned == cordoned
+
+
+@pytest.mark.parametrize(("nodes", "wait_s"), [(1, DAY), (3, PROBATION_S)])
+def test_a_node_returns_however_often_it_was_sick(nodes: int, wait_s: float) -> None:
+    fleet = Fleet()
+    fleet.jobs = [job(spec=spec(resources={"nodes": nodes}))]
+    for _ in range(2 * MAX_RETURNS):
+        fleet.report(fault())
+        fleet.report()
+        fleet.look(wait_s)
+        fleet.checked(PASSED)
+        assert not fleet.cordoned
+
+
+def test_the_breaker_resets_itself_once_all_nodes_are_well() -> None:
+    fleet = Fleet(4)
+    for conditions in ([fault()], []):
+        for name in ("n0", "n1"):
+            fleet.report(*conditions, name=name)
+    fleet.look(DAY, checked={"n0": PASSED, "n1": PASSED})
+    assert fleet.alarms.breaker_since is not None
+    fleet.look(BREAKER_CALM_S)
+    assert (fleet.alarms.breaker_since, fleet.reasons[-1]) == (None, "BreakerReset")
+
+
+@pytest.mark.parametrize(
+    ("is_for_speed", "has_helped", "busy", "status"),
+    [(False, True, {"n0"}, "warning"), (True, True, set(), "warning"), (True, True, {"n0"}, "healthy"), (False, False, set(), "healthy")],
+)
+def test_moves_of_one_job_only_warn_until_a_check_passes(is_for_speed: bool, has_helped: bool, busy: set[str], status: str) -> None:
+    fleet = Fleet(5)
+    results = tuple(MoveResult("n0", fleet.now - age, is_for_speed, has_helped) for age in range(8))
+    fleet.jobs, fleet.busy = [job(turn=Turn(node_history=NodeHistory(results=results)))], busy
+    fleet.look()
+    assert fleet.advice.status == status
+    fleet.busy = set()
+    fleet.look(DAY)
+    fleet.checked(PASSED)
+    fleet.look()
+    assert fleet.advice.status == "healthy"
+
+
+def test_one_outlier_among_replicas_only_warns_until_a_check_passes() -> None:
+    fleet = Fleet(5)
+    fleet.blame("job-a", cause="replicas_differ")
+    assert (fleet.advice.status, fleet.cordoned) == ("warning", [])
+    fleet.look(DAY)
+    fleet.checked(PASSED)
+    assert fleet.advice.status == "healthy"
+
+
+def test_one_cordon_does_not_compare_each_job_with_each_node() -> None:
+    fleet = Fleet(100)
+    fleet.report(fault())
+    jobs = [job(spec=spec(resources={"memory_gb": 1 + n / 100})) for n in range(10)]
+    with patch.object(availability, "_suits", wraps=availability._suits) as suits:
+        assert not availability.find_needed(fleet.records.values(), jobs)
+    assert suits.call_count < len(fleet.nodes)

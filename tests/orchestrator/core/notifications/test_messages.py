@@ -1,0 +1,128 @@
+"""What is reported, to whom, and when a pause counts as long."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from orchestrator.core.actions import JobStep
+from orchestrator.core.lifecycle.decision import JobDecision
+from orchestrator.core.lifecycle.pauses import watch_pause
+from orchestrator.core.model.entities import Event, World
+from orchestrator.core.model.states import Desired, JobState
+from orchestrator.core.notifications.messages import Notice, NoticeEvent, about_job
+from orchestrator.core.notifications.receivers import Health, Result, Target, url_problem
+from orchestrator.core.plan import plan
+from tests.orchestrator.adapters.db.values import incident
+from tests.orchestrator.decisions import running
+from tests.orchestrator.make import NOW, ROOTS, attempt, node, seen
+from workers.contract.messages import GroupPhase
+
+MENDS = {"state": JobState.RECOVERING, "reason": "Recovering"}
+QUEUED = {"state": JobState.PENDING, "reason": "WaitingForNodes"}
+NO_STORAGE = {"reason": "StorageUnavailable"}
+BUSY = {"event": True}
+
+
+@pytest.mark.parametrize(
+    ("state", "reason", "events"),
+    [(JobState.SUCCEEDED, "Completed", ["JobSucceeded"]), (JobState.FAILED, "UserError", ["JobFailed"]), (JobState.RUNNING, "Other", [])],
+)
+def test_an_end_is_reported_once_and_without_the_output(state: JobState, reason: str, events: list[str]) -> None:
+    decision = JobDecision(running(project="vision"), None, NOW)
+    decision.job_is(state, reason, "private output")
+    notices = about_job(decision.step())
+    assert [(notice.event, notice.project, "private" in notice.text) for notice in notices] == [(e, "vision", False) for e in events]
+    assert about_job(JobStep(decision.job, None)) == []
+
+
+@pytest.mark.parametrize(
+    ("minutes", "reported"),
+    [
+        pytest.param({0: MENDS, 9: MENDS, 10: MENDS, 11: MENDS, 200: MENDS}, [10], id="once per pause"),
+        pytest.param({0: {"unreachable_since": NOW}, 10: {"unreachable_since": NOW}}, [10], id="unreachable"),
+        pytest.param({0: MENDS, 10: QUEUED | {"open_incidents": (incident(running()),)}}, [10], id="no nodes after a failure"),
+        pytest.param({0: MENDS, 4: MENDS | {"step": 3}, 5: {"step": 3}, 10: {"step": 3}}, [10], id="no step after a restore"),
+        pytest.param({0: MENDS, 5: {"step": 6}, 10: MENDS | {"step": 6}}, [], id="a step ends it"),
+        pytest.param({0: MENDS | {"step": None}, 1: {"step": None}, 30: {"step": None}}, [], id="a script without steps"),
+        pytest.param({0: BUSY | {"step": None}, 30: {"step": None}}, [], id="busy without steps"),
+        pytest.param({0: BUSY, 1: {"step": 6}, 30: {"step": 6}}, [], id="a short evaluation"),
+        pytest.param({0: BUSY, 10: {}}, [10], id="a long evaluation"),
+        pytest.param({m: BUSY | {"longest_pause": 900.0} for m in (0, 29, 30)}, [30], id="as long as usual"),
+        pytest.param({0: NO_STORAGE, 10: NO_STORAGE, 99: NO_STORAGE}, [10], id="no storage for the last save"),
+        pytest.param({0: NO_STORAGE, 10: NO_STORAGE | {"desired": Desired.SUSPEND}}, [10], id="no storage for a suspend"),
+        pytest.param({0: QUEUED, 99: QUEUED}, [], id="in the queue"),
+        pytest.param({0: MENDS, 10: MENDS | {"desired": Desired.SUSPEND}}, [], id="suspended"),
+        pytest.param({0: MENDS, 10: MENDS | {"reason": "TakenDown"}}, [], id="taken down"),
+        pytest.param({0: MENDS, 10: MENDS, 11: {"step": 6}, 12: MENDS, 69: MENDS, 70: MENDS}, [10, 70], id="one per hour"),
+    ],
+)
+def test_long_pauses(minutes: dict[int, dict[str, Any]], reported: list[int]) -> None:
+    usual, found = running(step=5, message="private output"), []
+    pause = usual.pause
+    for minute, facts in minutes.items():
+        job = replace(usual, pause=pause, **{name: value for name, value in facts.items() if name != "event"})
+        events = (Event(job.id, NOW, "LongPause", "rank 0 has been in private()", "attempt-1", 1),) * ("event" in facts)
+        step = watch_pause(JobStep(job, None, events, changed=False), NOW + 60 * minute)
+        assert step.changed == (step.job.pause != pause)
+        pause = step.job.pause
+        found += [(minute, notice.event, "private" in notice.text) for notice in about_job(step)]
+    assert found == [(minute, "LongPause", False) for minute in reported]
+
+
+def test_the_plan_watches_pauses() -> None:
+    job = running()
+    for now in (NOW, NOW + 600):
+        world = World((job,), {job.id: attempt()}, {(job.id, 1): seen(GroupPhase.RECOVERING)}, (node("n1"),))
+        (step,) = plan(world, now, ROOTS).steps
+        job = step.job
+    assert "no progress for 10 min. The job is RECOVERING" in about_job(step)[0].text
+
+
+@pytest.mark.parametrize(
+    ("project", "events", "about", "wanted"),
+    [
+        ("a", (), {"project": "a"}, True),
+        ("a", (), {"project": "b"}, False),
+        ("a", (), {}, False),
+        ("a", (), {"affected": ("a", "b")}, True),
+        ("a", ("JobSucceeded",), {"project": "a"}, False),
+        ("*", ("JobFailed",), {"project": "b"}, True),
+        ("*", (), {}, True),
+    ],
+)
+def test_who_gets_a_notice(project: str, events: tuple[str, ...], about: dict[str, Any], wanted: bool) -> None:
+    assert Target("t", project, events, "https", None, NOW).wants(Notice(NOW, "JobFailed", "", **about)) is wanted
+
+
+def test_retries_back_off_and_a_success_keeps_the_last_error() -> None:
+    health, waits = Health(), []
+    for _ in range(9):
+        health = Result(NOW, "down").added_to(health)
+        waits.append(next(wait for wait in range(999) if health.is_due(NOW + wait)))
+    assert waits == [4, 8, 16, 32, 64, 128, 256, 300, 300]
+    assert replace(health, failures=5000).is_due(NOW + 300)
+    assert health.is_due(NOW - 1000)
+    assert Result(NOW + 1).added_to(health) == Health(NOW + 1, NOW, "down")
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "dbus://hush", "syslog://hush", "macosx://hush", "windows://hush", "file:///hush", "json://hush/", "hush", "https://hush\n",
+        "slack://a/b/hush?template=/etc/passwd", "slack://a/b/hush?to=x;TEMPLATE=/x", "discord://a/hush?%74emplate=/x",
+        "ntfy://hush/x?attach=/etc/passwd", "mailto://hush?pgppub=/x", "mailto://hush, syslog://", "https://hush" + "a" * 2000,
+    ],
+    ids=lambda url: url[:40],
+)  # fmt: skip
+def test_urls_that_reach_into_the_server_are_refused_and_not_quoted(url: str) -> None:
+    assert "hush" not in (url_problem(url) or "hush")
+
+
+def test_the_guide_lists_every_event() -> None:
+    table = (Path(__file__).parents[4] / "docs/how-to/notifications.md").read_text().split("| event | when |")[1].split("\n\n")[0]
+    assert set(re.findall(r"`(\w+)`", table)) == set(NoticeEvent)

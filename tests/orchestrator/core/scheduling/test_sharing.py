@@ -1,0 +1,270 @@
+"""Backfill, preemption and quotas as tables: who starts, who makes room, and how."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from orchestrator.core.model.claims import Claim, Eviction, Remedy
+from orchestrator.core.model.projects import Project
+from orchestrator.core.model.workloads import Holder, Request, Rules
+from orchestrator.core.scheduling.demand import demand
+from orchestrator.core.scheduling.scheduler import CLAIM_S, CONFIRM_S
+from tests.orchestrator.core.scheduling.floor import NOW, decide, holds, need, outcome, quotas, wants
+
+FIRM: dict[str, Any] = {"preemptible": False}
+YOUNG: dict[str, Any] = {"created_at": 20.0}
+A, B = {"project": "a"}, {"project": "b"}
+Case = tuple[Any, list[Any], dict[str, str]]
+
+BACKFILL: dict[str, Case] = {
+    "a job without GPUs starts beside a reservation": (
+        8, [holds("x", "0", **FIRM), wants("big", nodes=8), wants("cpu", 0, **FIRM, **YOUNG)], {"cpu": "0"},
+    ),
+    "a waiting job reserves only the nodes that it will use": (
+        ["H100", "H100", "A100"], [holds("x", "0", **FIRM), wants("big", nodes=2), wants("y", **FIRM, **YOUNG)], {"y": "2"},
+    ),
+    "and only what it needs there": (
+        2, [holds("x", "0", **FIRM), wants("big", 6, 2), wants("y", 2, **FIRM, **YOUNG),
+            wants("z", 1, **FIRM, created_at=30.0)], {"y": "1"},
+    ),
+    "a job that can resume fills the gap": (2, [holds("x", "0", **FIRM), wants("big", nodes=2), wants("y", **YOUNG)], {"y": "1"}),
+    "one that cannot must wait": (2, [holds("x", "0", **FIRM), wants("big", nodes=2), wants("y", **FIRM, **YOUNG)], {}),
+    "unless it ends in time": (
+        2, [holds("x", "0", **FIRM, ends_at=NOW + 60), wants("big", nodes=2), wants("y", **FIRM, **YOUNG, longest_run_s=60)], {"y": "1"},
+    ),
+    "not a second later": (
+        2, [holds("x", "0", **FIRM, ends_at=NOW + 60), wants("big", nodes=2), wants("y", **FIRM, **YOUNG, longest_run_s=61)], {},
+    ),
+    "nor if the other's start is unknown": (
+        2, [holds("x", "0", **FIRM), wants("big", nodes=2), wants("y", **FIRM, **YOUNG, longest_run_s=1)], {},
+    ),
+    "the filler steps aside when the owner's turn comes": (2, [holds("y", "1"), wants("big", nodes=2)], {"big": "suspend y"}),
+    "a job starts small": (3, [holds("x", "0", **FIRM), wants("elastic", nodes=3, fewest=2)], {"elastic": "12"}),
+}  # fmt: skip
+
+PREEMPTION: dict[str, Case] = {
+    "priority": (1, [holds("x", "0"), wants("w", priority=51, **YOUNG)], {"w": "suspend x"}),
+    "never a job that is ahead": (1, [holds("x", "0"), wants("w", **YOUNG)], {}),
+    "never one that cannot resume": (1, [holds("x", "0", **FIRM), wants("w", priority=99)], {}),
+    "nor one that is recovering": (1, [holds("x", "0", stays=True), wants("w")], {}),
+    "not within its minimum run": (1, [holds("x", "0", protected_until=NOW + 1), wants("w")], {"w": "later suspend x"}),
+    "then another one goes instead": (
+        2, [holds("x", "0", 8, protected_until=NOW + 1, **YOUNG), holds("y", "1"), wants("w")], {"w": "suspend y"},
+    ),
+    "no job moves in while the minimum run ends": (
+        2, [holds("x", "0", protected_until=NOW + 1), wants("w", nodes=2), wants("y", **YOUNG)], {"w": "later suspend x"},
+    ),
+    "enough GPUs on the wrong nodes are no reason": (
+        2, [holds("x", "0", 4), holds("y", "1", 4), holds("f", "01", 4, **FIRM), wants("w")], {},
+    ),
+    "all victims are on the chosen node": (
+        2, [holds("x", "0", 4), holds("y", "0", 4), holds("z", "1", 4, **YOUNG), holds("f", "1", 4, **FIRM), wants("w")],
+        {"w": "suspend x, suspend y"},
+    ),
+    "a small request does not evict a large job": (5, [holds("big", "0123", **YOUNG), holds("x", "4"), wants("w", 1)], {"w": "suspend x"}),
+    "one victim is enough for two nodes": (
+        4, [holds("pair", "02", switch_s=10), holds("x", "1", switch_s=12), holds("y", "3", switch_s=12), wants("w", nodes=2)],
+        {"w": "suspend pair"},
+    ),
+    "the job that saves faster goes": (
+        2, [holds("x", "0", switch_s=90, **YOUNG), holds("y", "1", switch_s=5), wants("w")], {"w": "suspend y"},
+    ),
+    "no more victims than necessary": (1, [*(holds(name, "0", 2) for name in "xyz"), wants("w", 4)], {"w": "suspend z"}),
+    "the lowest priority goes first": (2, [holds("x", "0", priority=10, switch_s=90), holds("y", "1"), wants("w")], {"w": "suspend x"}),
+    "a job that is ending is waited for": (2, [holds("x", "0", leaving=True), holds("y", "1"), wants("w")], {"w": "soon"}),
+    "two jobs do not count on one victim": (1, [holds("x", "0"), wants("v"), wants("w", created_at=1.0)], {"v": "suspend x"}),
+    "first remedy: an idle spare": (
+        3, [holds("x", "01", idle=frozenset("1"), **FIRM), holds("y", "2", **YOUNG), wants("w")], {"w": "spare x"},
+    ),
+    "second: a move": (2, [holds("x", "0", 4, moves=True), holds("f", "1", 4, **FIRM), wants("w")], {"w": "move x"}),
+    "third: shrinking": (2, [holds("x", "01", moves=True, fewest=1), wants("w")], {"w": "shrink x"}),
+    "but not below min_nodes": (3, [holds("x", "012", moves=True, fewest=2), wants("w", nodes=2)], {"w": "suspend x"}),
+    "a spare preempts no job": (1, [holds("x", "0"), wants("w", only_spares=True)], {}),
+    "a replacement does": (1, [holds("x", "0"), wants("w", replaces=True)], {"w": "suspend x"}),
+    "age alone does not count within a level": (1, [holds("x", "0", level=2), wants("w", level=2)], {}),
+    "a lower level does": (1, [holds("x", "0", level=2), wants("w", level=1, **YOUNG)], {"w": "suspend x"}),
+}  # fmt: skip
+
+HALVES = quotas(a=8, b=8)
+TYPED = quotas(a=Project("a", {"H100": 8}), b=Project("b", {"A100": 8}))
+LIMITED = quotas(a=Project("a", limit=8))
+WEIGHTED = quotas(a=Project("a", weight=3), b=Project("b"))
+QUOTAS: dict[str, tuple[Rules, Any, list[Any], dict[str, str]]] = {
+    "idle quota is lent": (HALVES, 2, [holds("x", "0", **A), wants("w", **A, **YOUNG)], {"w": "1"}),
+    "and taken back, whatever the age": (
+        HALVES, 2, [holds("x", "0", **A, created_at=1.0), holds("y", "1", **A), wants("w", **B, **YOUNG)], {"w": "suspend y"},
+    ),
+    "but never the quota itself": (HALVES, 2, [holds("x", "0", **A), holds("y", "1", **B), wants("w", **B, priority=50, **YOUNG)], {}),
+    "the owner of a quota goes before an older borrower": (
+        HALVES, 2, [holds("x", "0", **A, created_at=0.0), wants("v", **A, created_at=1.0), wants("w", **B, **YOUNG)], {"w": "1"},
+    ),
+    "priority counts only inside a project": (
+        HALVES, 2, [holds("x", "0", **A), holds("y", "1", **B), wants("w", **B, priority=100)], {"w": "suspend y"},
+    ),
+    "a job that cannot be preempted does not borrow": (HALVES, 2, [holds("x", "0", **A, **FIRM), wants("w", **A, **FIRM)], {"w": "QUOTA"}),
+    "a job that has shown that it can resume makes way for it": (
+        HALVES, 2, [holds("x", "0", **A), wants("w", **A, **FIRM, **YOUNG)], {"w": "1"},
+    ),
+    "then that one is the borrower": (
+        HALVES, 2, [holds("x", "0", **A), holds("f", "1", **A, **FIRM, **YOUNG), wants("w", **B)], {"w": "suspend x"},
+    ),
+    "without a quota, it gets what no quota covers": (
+        quotas(a=8), 2, [wants("v", **FIRM), wants("w", **FIRM, **YOUNG)], {"v": "0", "w": "QUOTA"},
+    ),
+    "a job that is leaving uses no quota": (HALVES, 2, [holds("x", "0", **A, **FIRM, leaving=True), wants("w", **A, **FIRM)], {"w": "1"}),
+    "a quota is for its GPU type": (TYPED, ["A100", "H100"], [wants("w", **A, **FIRM)], {"w": "1"}),
+    "another type is borrowed": (TYPED, ["A100", "H100"], [holds("x", "0", **A), wants("w", **B, **YOUNG)], {"w": "suspend x"}),
+    "and no quota reclaims another type": (TYPED, ["A100", "H100"], [holds("x", "0", **B), wants("w", gpu_type="A100", **A)], {}),
+    "the limit holds although GPUs are free": (LIMITED, 2, [holds("x", "0", **A), wants("w", **A, **YOUNG)], {"w": "LIMIT"}),
+    "a higher priority swaps within the limit": (LIMITED, 2, [holds("x", "0", **A), wants("w", **A, priority=60)], {"w": "suspend x"}),
+    "borrowers share by weight": (
+        WEIGHTED, 4, [*(wants(f"a{n}", **A, created_at=10.0 + n) for n in range(4)),
+            *(wants(f"b{n}", **B, created_at=n) for n in range(4))],
+        {"a0": "0", "a1": "1", "b0": "2", "a2": "3"},
+    ),
+    "and preempt until the shares are even": (
+        quotas(), 2, [holds("x", "0", **A), holds("y", "1", **A, **YOUNG), wants("w", **B, **YOUNG)], {"w": "suspend y"},
+    ),
+    "not if that only turns the shares around": (
+        quotas(), 3, [holds("x", "0", **A), holds("y", "1", **A), holds("z", "2", **B), wants("w", **B, **YOUNG)], {},
+    ),
+    "unless it has waited too long": (quotas(), 1, [holds("x", "0", **A), wants("w", **B, overdue=True)], {"w": "suspend x"}),
+    "jobs of another quota cannot starve a large one": (
+        quotas(a=16, b=8), 3, [holds("x", "0", **FIRM), holds("y", "1", **FIRM), wants("big", nodes=2, **A), wants("w", **B, **YOUNG)], {},
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("case", [*BACKFILL, *PREEMPTION])
+def test_who_gets_room(case: str) -> None:
+    nodes, jobs, expected = (BACKFILL | PREEMPTION)[case]
+    assert outcome(decide(nodes, *jobs)) == expected
+
+
+@pytest.mark.parametrize("case", QUOTAS)
+def test_projects_share(case: str) -> None:
+    rules, nodes, jobs, expected = QUOTAS[case]
+    assert outcome(decide(nodes, *jobs, rules=rules)) == expected
+
+
+@pytest.mark.parametrize(("switch_s", "seconds"), [(0, 300), (15, 300), (60, 1200), (10**4, 3600)])
+def test_the_minimum_run_grows_with_the_switch(switch_s: float, seconds: float) -> None:
+    assert Rules().min_run_for(switch_s) == seconds
+
+
+@pytest.mark.parametrize(("run_h", "waited_h", "level"), [(0.2, 0, 1), (0.3, 0, 2), (20, 0, 5), (20, 120, 3), (0.2, 120, 1), (20, 240, 0)])
+def test_levels_rise_with_run_time_and_fall_with_a_long_wait(run_h: float, waited_h: float, level: int) -> None:
+    assert (Rules("least_run_time").level(3600 * run_h, 3600 * waited_h), Rules().level(3600 * run_h, 3600 * waited_h)) == (level, 0)
+
+
+class TestASavedClaim:
+    VICTIM = holds("x", "0")
+    CLAIMANT = wants("w", claim=decide(1, VICTIM, wants("w")).claims["w"])
+
+    def test_waits_a_moment_for_room_that_ray_does_not_list_yet(self) -> None:
+        assert self.CLAIMANT.claim is not None
+        assert self.CLAIMANT.claim.due_at == NOW + CONFIRM_S
+
+    def test_keeps_the_room_from_the_victim_and_from_more_urgent_jobs(self) -> None:
+        assert outcome(decide(1, self.CLAIMANT, wants("x", priority=90), wants("urgent", priority=100, replaces=True))) == {"w": "0"}
+
+    def test_is_not_planned_again(self) -> None:
+        assert outcome(decide(2, self.CLAIMANT, self.VICTIM, holds("cheaper", "1", **YOUNG))) == {"w": "suspend x"}
+
+    def test_ends_when_other_room_is_free_sooner(self) -> None:
+        assert outcome(decide(2, self.CLAIMANT, self.VICTIM)) == {"w": "1"}
+
+    def test_picks_another_victim_if_this_one_cannot_save(self) -> None:
+        assert outcome(decide(2, self.CLAIMANT, replace(self.VICTIM, refused=True, stays=True), holds("y", "1"))) == {"w": "suspend y"}
+
+    def test_does_not_hit_a_later_attempt(self) -> None:
+        assert outcome(decide(1, self.CLAIMANT, replace(self.VICTIM, attempt=2, **FIRM))) == {}
+
+    def test_expires(self) -> None:
+        assert outcome(decide(1, self.CLAIMANT, replace(self.VICTIM, stays=True), now=NOW + CLAIM_S + 9)) == {}
+
+
+def test_the_autoscaler_hears_of_jobs_that_more_nodes_would_help() -> None:
+    running = [holds("x", "0", **A, **FIRM)]
+    assert demand(decide(1, *running), running) == ()
+    assert demand(decide(1, *running, wants("w", **A), rules=LIMITED), running) == ()
+    assert dict(demand(decide(1, *running, wants("v", nodes=2), wants("w", 4)), running)) == {need(8): 3, need(4): 1}
+
+
+@pytest.mark.parametrize(("rules", "obstacle"), [(quotas(a=16), "QUOTA"), (quotas(a=Project("a", limit=16)), "LIMIT")])
+def test_small_jobs_do_not_starve_a_large_one_of_their_project(rules: Rules, obstacle: str) -> None:
+    jobs = [holds("x", "0", **A, **FIRM), wants("big", nodes=2, **A, **FIRM), wants("small", **A, **FIRM, **YOUNG)]
+    assert outcome(decide(4, *jobs, rules=rules)) == {"big": obstacle, "small": obstacle}
+    assert outcome(decide(4, jobs[0], wants("never", nodes=3, **A, **FIRM), jobs[2], rules=rules))["small"] == "1"
+
+
+def test_a_job_within_its_quota_loses_only_what_it_borrows() -> None:
+    others = [holds("z", "2", switch_s=10, project="c"), wants("w", nodes=2, **B)]
+    rules = quotas(a=8, b=16)
+    assert outcome(decide(3, holds("x", "01", idle=frozenset("1"), **A), *others, rules=rules)) == {"w": "spare x, suspend z"}
+    assert outcome(decide(3, holds("x", "01", moves=True, fewest=1, **A), *others, rules=rules)) == {"w": "shrink x, suspend z"}
+
+
+def test_a_large_borrower_shares_node_by_node() -> None:
+    assert outcome(decide(8, holds("x", "01234567", moves=True, fewest=1, **A), wants("w", **B))) == {"w": "shrink x"}
+    assert outcome(decide(3, holds("x", "012", idle=frozenset("12"), **A), wants("w", **B))) == {"w": "spare x"}
+
+
+def test_a_claim_on_room_that_a_minimum_run_delays_does_not_bind() -> None:
+    running = [holds("x", "01", protected_until=NOW + 3000), holds("y", "2", 4), holds("f", "2", 4, **FIRM)]
+    decided = decide(3, *running, wants("v", priority=90), wants("w", 4, 2, priority=80))
+    assert outcome(decided) == {"v": "later suspend x", "w": "later suspend y"}
+
+
+@pytest.mark.parametrize("rules", [quotas(a=8), quotas(b=Project("b", limit=0))])
+def test_a_claim_ends_with_the_quota_or_limit_that_it_came_from(rules: Rules) -> None:
+    claim = decide(1, victim := holds("x", "0", **A), wants("w", **B), rules=quotas(b=8)).claims["w"]
+    assert decide(1, victim, wants("w", **B, claim=claim), rules=rules).claims == {}
+
+
+@pytest.mark.parametrize(("rules", "facts"), [(quotas(a=Project("a", limit=16)), {}), (quotas(a=16), FIRM)])
+def test_the_autoscaler_hears_of_no_more_than_a_project_may_use(rules: Rules, facts: dict[str, bool]) -> None:
+    running, waiting = [holds("x", "0", **A, **FIRM)], [wants(f"w{number}", **A, **facts) for number in range(9)]
+    assert dict(demand(decide(1, *running, *waiting, rules=rules), running)) == {need(8): 2}
+
+
+def grows(name: str, nodes: str, **facts: Any) -> Request:
+    return wants(name, barred=frozenset(nodes), **{"created_at": 10.0} | facts)
+
+
+ELASTIC: dict[str, Any] = {"moves": True, "fewest": 1}
+C: dict[str, Any] = {"project": "c"}
+
+
+@pytest.mark.parametrize(
+    ("nodes", "jobs", "rules", "expected"),
+    [
+        (5, [holds("e", "0123", **B, moves=True, fewest=4), holds("x", "4", **A), grows("e", "0123", **B)], quotas(b=16), {}),
+        (4, [wants("never", nodes=2, **FIRM), wants("small", 1, **FIRM, **YOUNG)], quotas(a=24), {"never": "QUOTA", "small": "0"}),
+        (2, [holds("e", "0", **A, **FIRM), grows("e", "0", **A, **FIRM), wants("small", 4, **A, **FIRM, created_at=20.0)], quotas(a=12),
+         {"e": "QUOTA", "small": "1"}),
+        (4, [holds("high", "01", **A, priority=90), wants("low", 1, **A)], quotas(a=Project("a", {"any": 8}, limit=16)), {"low": "LIMIT"}),
+        (2, [holds("e", "01", 4, **A, **ELASTIC), holds("f", "1", 4, **C, **FIRM), wants("w", **B)], quotas(a=4, b=8), {"w": "shrink e"}),
+    ],
+    ids=["a borrower grows as one", "no wait behind what never fits", "nor behind own GPUs", "priority at the limit", "the useful node"],
+)  # fmt: skip
+def test_corners(nodes: int, jobs: list[Request | Holder], rules: Rules, expected: dict[str, str]) -> None:
+    assert outcome(decide(nodes, *jobs, rules=rules)) == expected
+
+
+def test_a_claim_to_grow_does_not_turn_the_whole_job_into_a_borrower() -> None:
+    claim = Claim(("1",), (Eviction("x", 1, Remedy.SUSPEND, ("1",)),), NOW)
+    running = [holds("e", "0", **A, **ELASTIC), holds("x", "1", **C)]
+    assert "w" not in decide(2, *running, grows("e", "0", **A, claim=claim), wants("w", **B), rules=quotas(a=8, b=8)).claims
+
+
+def test_the_autoscaler_hears_of_as_much_of_an_elastic_job_as_may_run() -> None:
+    assert demand(decide(0, wants("e", nodes=4, fewest=1, **A), rules=quotas(a=Project("a", limit=16))), []) == ((need(8), 2),)
+
+
+def test_a_job_that_cannot_be_preempted_pushes_older_ones_out_of_the_quota_only_for_idle_gpus() -> None:
+    jobs = [holds("old", "0", **A), holds("young", "1", **A, created_at=30.0), wants("w", **A, **FIRM, **YOUNG)]
+    assert [outcome(decide(nodes, *jobs, rules=quotas(a=8))) for nodes in (2, 3)] == [{"w": "QUOTA"}, {"w": "2"}]

@@ -1,0 +1,276 @@
+"""A job pays for the time that it held nodes, despite faults of the job, the server and the clocks."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from api.pages.charts.axes import Scale
+from api.pages.views.timeline import Curve, timeline
+from orchestrator.core.insights import gpu_use
+from orchestrator.core.ledger import booking
+from orchestrator.core.ledger.prices import Price
+from orchestrator.core.ledger.totals import FAILURES
+from orchestrator.core.model.periods import HOUR
+from orchestrator.core.model.states import JobState
+from orchestrator.core.nodes.plan import NodeWorld, plan_nodes
+from orchestrator.loop.node_pass import NodePass
+from orchestrator.services.jobs.results.costs import Costs, Ledger
+from tests.orchestrator.core.nodes.fleet import PASSED, fault
+from tests.simulation.checks import Violation
+from tests.simulation.clock import at_once
+from tests.simulation.driver import Run
+from tests.simulation.scenarios import run as run  # a fixture
+from tests.simulation.scenarios import submit, training, trains_again, until
+from workers.agent.coordinator_state import Kept
+from workers.contract.health import RECORDED_MARK, GpuUsage, HealthReport, Usage
+from workers.contract.timesheet import Bucket
+
+
+def costs(run: Run) -> Costs:
+    """A node costs 1 per second."""
+    return Costs(run.store, run.clock, [Price(cpu_hour=HOUR / 4)])
+
+
+def ledger(run: Run) -> Ledger:
+    return costs(run).ledger(run.job(run.jobs[0]))
+
+
+def wait(run: Run, seconds: float) -> None:
+    end = run.clock.now() + seconds
+    until(run, lambda: run.clock.now() >= end)
+
+
+def cancel(run: Run) -> None:
+    run.service.cancel(run.jobs[0])
+    until(run, lambda: not run.unfinished())
+
+
+def short_job(run: Run, cpus: float = 4) -> None:
+    run.submit({"name": "short", "framework": "plain", "command": ["train", "15"], "resources": {"cpus_per_node": cpus}})
+
+
+def test_waiting_and_being_suspended_cost_nothing(run: Run) -> None:
+    submit(run, nodes=5)
+    run.clock.at += 600
+    assert ledger(run).waits.queued_s == 600
+    run.service.suspend(run.jobs[0])
+    until(run, lambda: run.job(run.jobs[0]).state is JobState.SUSPENDED)
+    run.clock.at += 99
+    cancel(run)
+    run.clock.at += HOUR
+    found = ledger(run)
+    assert (found.waits.queued_s, found.waits.suspended_s) == (601, 100)
+    assert (found.totals.held_s, found.totals.cost(), found.totals.goodput()) == (0, 0, None)
+
+
+@pytest.mark.slow
+def test_three_attempts_add_up_without_their_gaps(run: Run) -> None:
+    submitted_at = run.clock.now()
+    job_id, _ = training(run, nodes=2).key
+    for number in (1, 2):
+        run.cluster.vanish((job_id, number), keep_snapshots=False)
+        run.cluster.cordoned = set(run.cluster.node_ids)
+        wait(run, 20)
+        run.cluster.cordoned = set()
+        wait(run, 35)
+    cancel(run)
+    found = ledger(run)
+    ends = [found.attempts[0][0].ended_at, found.attempts[1][0].ended_at, run.cluster.made[job_id, 3][0].over_at]
+    lengths = [end - attempt.created_at for end, (attempt, _) in zip(ends, found.attempts, strict=True)]
+    assert [totals.held_s for _, totals in found.attempts] == pytest.approx(lengths)
+    assert found.totals.cost() == pytest.approx(2 * sum(lengths))
+    assert found.totals.held_s + found.waits.queued_s == pytest.approx(ends[-1] - submitted_at)
+    assert found.totals.steps == run.job(job_id).best_step
+    assert found.totals.seconds[Bucket.REPEATED_STEPS] > 0
+    assert Bucket.STARTUP not in found.attempts[1][1].seconds
+    parts = [part.cost() for part in costs(run).of_incidents(job_id, run.store.brief_incidents(job_id))]
+    assert min(parts) > 0
+    assert sum(parts) == pytest.approx(found.totals.cost(FAILURES))
+
+
+def test_a_spare_costs_from_the_moment_it_is_granted(run: Run) -> None:
+    job_id, _ = training(run, nodes=1, spare_nodes=1).key
+    (granted,) = (event.at for event in run.store.events(job_id, 100, None)[0] if event.reason == "NodesChanging")
+    ((attempt, totals),) = ledger(run).attempts
+    assert totals.cost() == pytest.approx(2 * totals.held_s - (granted - attempt.created_at))
+    assert totals.cost([Bucket.SPARE]) == pytest.approx(totals.held_s - (granted - attempt.created_at))
+
+
+@pytest.mark.slow
+def test_a_lost_node_costs_nothing_while_the_job_waits_for_another(run: Run) -> None:
+    group = training(run, nodes=4)
+    run.cluster.down = {"node1"}
+    until(run, lambda: group.group.roster.lost)
+    lost_at = run.clock.now()
+    wait(run, 40)
+    cancel(run)
+    ((attempt, totals),) = ledger(run).attempts
+    assert totals.cost() == pytest.approx(3 * totals.held_s + lost_at - attempt.created_at, abs=1)
+
+
+@pytest.mark.slow
+def test_a_node_that_comes_back_costs_again(run: Run) -> None:
+    group = training(run, nodes=4)
+    run.cluster.unplugged["node1"] = run.clock.now()
+    until(run, lambda: group.group.roster.lost)
+    run.cluster.unplugged.clear()
+    trains_again(run, group)
+    before = ledger(run).totals
+    wait(run, 20)
+    after = ledger(run).totals
+    assert after.cost() - before.cost() == pytest.approx(4 * (after.held_s - before.held_s))
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_a_move_off_a_sick_node_is_an_incident_and_its_cost_counts_under_failures(run: Run, is_recorded: bool) -> None:
+    run.servers[0] = run.new_server(0, NodePass(run.store.nodes, None, run.clock, run.wake))
+    group = training(run, nodes=2)
+    message = f"GPU 3 has XID 48. {RECORDED_MARK}" if is_recorded else "GPU 3 has XID 48."
+    reports = {"node1": HealthReport((replace(fault(), message=message),), "", 0)}
+    run.store.nodes.save(plan_nodes(NodeWorld(run.store.nodes.records(), run.cluster.nodes(), reports=reports), run.clock.now()), None)
+    trains_again(run, group)
+    job, (incident,), totals = run.job(run.jobs[0]), run.store.incidents(run.jobs[0], 10, None)[0], ledger(run).totals
+    assert (incident.cause, incident.blamed_node, incident.action, incident.lost_steps) == ("sick_node", "node1", "replace_node", 0)
+    assert (incident.evidence, incident.hint) == (f"node node1 has a fault: {message.rstrip('.')}", "")
+    assert (job.failures, Bucket.MOVING in totals.seconds) == ((), False)
+    third_node = totals.cost() - 2 * totals.held_s
+    assert third_node > 0
+    assert totals.cost(FAILURES) == pytest.approx(2 * totals.seconds[Bucket.RECOVERY] + third_node)
+    assert costs(run).of_incident(incident).cost() == pytest.approx(totals.cost(FAILURES))
+    assert run.store.ledger.failures(0, run.clock.now())[0] == (0 if is_recorded else 1)
+    assert job.pace.total.interrupted_s == pytest.approx(0 if is_recorded else totals.seconds[Bucket.RECOVERY], abs=1e-3)
+    (mark,) = timeline(Scale(job.created_at, run.clock.now()), run.store.attempts(job.id), [incident], [], Curve(), run.clock.now()).marks
+    assert (mark.shape, "The job left a sick node" in mark.text) == ("drill" if is_recorded else "move", True)
+    assert any(event.message.startswith("training continues after") for event in group.group.log.events)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("busy", "age_s", "wasted"), [(0, 0, True), (3, 0, False), (None, 0, False), (0, 600, False)], ids=["idle", "slow", "unread", "stale"]
+)
+def test_an_idle_gpu_is_waste(run: Run, monkeypatch: pytest.MonkeyPatch, busy: float | None, age_s: float, wasted: bool) -> None:
+    def reports(_: object) -> dict[str, HealthReport]:
+        usage = Usage(gpus=tuple(GpuUsage(index, busy_percent=percent) for index, percent in enumerate(percents)))
+        return {"node0": HealthReport((), "", run.clock.now() - age_s, usage)}
+
+    def gpu_hours_of_next(seconds: float) -> tuple[float, ...]:
+        before = ledger(run).totals.gpu_hours
+        wait(run, seconds)
+        after = ledger(run).totals.gpu_hours
+        return tuple(after.get(bucket, 0) - before.get(bucket, 0) for bucket in (Bucket.IDLE_GPUS, Bucket.PRODUCTIVE))
+
+    monkeypatch.setattr(gpu_use, "IDLE_AFTER_S", 20)
+    monkeypatch.setattr(booking, "IDLE_AFTER_S", 20)
+    percents = [90.0] * 4
+    run.cluster.labels = {"node0": {"gpu_type": "H100"}}
+    monitors = SimpleNamespace(reports=reports, check=lambda *_: PASSED)
+    run.servers[0] = run.new_server(0, NodePass(run.store.nodes, monitors, run.clock, run.wake, at_once))
+    training(run, gpus_per_node=4)
+    percents[1] = busy
+    assert gpu_hours_of_next(15)[0] == 0
+    wait(run, 20)
+    idle, productive = gpu_hours_of_next(15)
+    assert idle / (idle + productive) == pytest.approx(0.25 if wasted else 0, abs=0.02)
+    percents[1] = 90
+    wait(run, 15)
+    assert gpu_hours_of_next(10)[0] == pytest.approx(0)
+    totals = ledger(run).totals
+    assert totals.gpu_hours.get(Bucket.IDLE_GPUS, 0) * HOUR == pytest.approx(50 if wasted else 0, abs=7)
+    assert sum(totals.gpu_hours.values()) == pytest.approx(4 * totals.held_s / HOUR)
+    warnings = run.store.warnings(run.jobs)[run.jobs[0]]
+    assert [(each.reason, "GPU 1 of node0" in each.message) for each in warnings] == ([("GpuIdle", True)] if wasted else [])
+
+
+@pytest.mark.parametrize("ending", ["a killed rank", "a lost node", "two lost nodes"])
+def test_steps_that_a_failed_job_could_not_save_count_as_lost(run: Run, ending: str) -> None:
+    resources = {"nodes": 2, "cpus_per_node": 4}
+    never_waits = {"trial": {"steps": 999}, "restart": {"max_infrastructure": 0}}
+    run.submit({"name": "a", "framework": "plain", "command": ["train", "999"], "resources": resources} | never_waits)
+    until(run, lambda: (run.job(run.jobs[0]).step or 0) > 30)
+    if ending == "a killed rank":
+        run.cluster.groups[run.jobs[0], 1].rank_fails("kill", run.clock.now())
+    else:
+        run.cluster.down = {"node1"} if ending == "a lost node" else {"node0", "node1"}
+    until(run, lambda: not run.unfinished())
+    job, (incident,), totals = run.job(run.jobs[0]), run.store.incidents(run.jobs[0], 10, None)[0], ledger(run).totals
+    assert job.checkpoint_step == (20 if ending == "two lost nodes" else job.best_step)
+    assert (incident.lost_steps, totals.steps) == (job.best_step - job.checkpoint_step, pytest.approx(job.checkpoint_step))
+    assert (Bucket.REPEATED_STEPS in totals.seconds) == (ending == "two lost nodes")
+
+
+@pytest.mark.slow
+def test_a_cancel_while_unreachable_counts_until_the_group_is_removed(run: Run) -> None:
+    silent_at = training(run).trained_at
+    run.cluster.groups[run.jobs[0], 1].silent_until = silent_at + HOUR
+    cancel(run)
+    wait(run, 60)
+    ((attempt, totals),) = ledger(run).attempts
+    assert totals.held_s == pytest.approx(attempt.ended_at - attempt.created_at)
+    assert totals.seconds[Bucket.UNMEASURED] == pytest.approx(attempt.ended_at - silent_at)
+
+
+@pytest.mark.slow
+def test_a_job_that_ends_while_the_server_is_down_stops_counting(run: Run) -> None:
+    short_job(run)
+    wait(run, 3)
+    (group,) = run.cluster.groups.values()
+    run.clock.at += 1000
+    until(run, lambda: not run.unfinished())
+    assert 30 > ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("down", ["server", "ray"])
+def test_a_cluster_that_vanished_unseen_invents_no_time(run: Run, down: str) -> None:
+    run.cluster.vanish(training(run).key)
+    before = run.clock.now() - run.store.attempts(run.jobs[0])[0].created_at
+    if down == "server":
+        run.clock.at += 5 * HOUR
+    else:
+        run.cluster.silent_until = run.clock.now() + 200
+    until(run, lambda: run.job(run.jobs[0]).attempt == 2)
+    assert ledger(run).totals.held_s == pytest.approx(before, abs=1)
+
+
+@pytest.mark.parametrize("jump", [-HOUR, HOUR])
+@pytest.mark.parametrize("after_s", [1, 6])
+def test_a_clock_jump_changes_nothing(run: Run, jump: float, after_s: float) -> None:
+    short_job(run)
+    wait(run, after_s)
+    (group,) = run.cluster.groups.values()
+    for clock in run.clocks:
+        clock.skew = jump
+    until(run, lambda: not run.unfinished())
+    assert ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at)
+
+
+@pytest.mark.slow
+def test_a_job_pays_for_both_timesheets_if_all_state_is_lost(run: Run) -> None:
+    group = training(run)
+    for agent in group.reserved:
+        agent.kept = Kept()
+    group.coordinator_dies(run.clock.now(), back_in=3, forgets=True)
+    until(run, lambda: group.group.books.opened_at != group.made_at)
+    cancel(run)
+    assert ledger(run).totals.held_s == pytest.approx(group.over_at - group.made_at, abs=1)
+
+
+@pytest.mark.exhaustive
+def test_a_hundred_jobs_add_up(run: Run) -> None:
+    for _ in range(100):
+        short_job(run, cpus=0.125)
+    until(run, lambda: not run.unfinished())
+    parts = costs(run).of_jobs(run.jobs).values()
+    assert run.audit.exact == 100
+    assert costs(run).usage("day")[1].cost() == pytest.approx(sum(part.held_s / 32 for part in parts))
+
+
+def test_the_audit_notices_a_fifth_of_a_second(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    adopt = booking._adopt
+    monkeypatch.setattr(booking, "_adopt", lambda *given: replace(adopt(*given), unreported_s=0.2))
+    short_job(run)
+    with pytest.raises(Violation, match="buckets add up to the held time"):
+        until(run, lambda: not run.unfinished())

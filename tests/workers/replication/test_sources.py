@@ -1,0 +1,89 @@
+"""All sources of state give the same answers, and a port answers only its own job."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from keepstep.protocol.rank_config import RankPosition
+from keepstep.snapshot.formats.blocks import BLOCK
+from keepstep.snapshot.formats.slots import Part, open_slot, slot_path
+from keepstep.snapshot.writing.handshake import AGENT_GREETING, NONCE, PROOF
+from keepstep.snapshot.writing.writer import SnapshotWriter
+from keepstep.state.tree import StateError
+from tests.workers.replication.ports import listening
+from workers.replication import peer_server as ports
+from workers.replication.channel import Channel
+from workers.replication.sources import Address, MemorySource, PeerSource, Read, Source, size_of
+
+OWN = Address(step=7, world_size=2, rank=1, part=Part.OWN)
+
+
+@pytest.fixture
+def shm(tmp_path: Path) -> Path:
+    noise = np.random.default_rng(0).integers(0, 256, 3 * BLOCK, np.uint8)
+    SnapshotWriter(tmp_path, RankPosition(1, 2, 0, 1, 0), 0).write(7, {"w": noise[:BLOCK]}, {"shard": noise}, pin=False)
+    return tmp_path
+
+
+@pytest.fixture(params=["memory", "peer"])
+def source(request: pytest.FixtureRequest, shm: Path) -> Iterator[Source]:
+    with listening(shm) as port:
+        yield MemorySource(shm) if request.param == "memory" else PeerSource(port.address)
+
+
+@pytest.mark.parametrize("part", Part)
+def test_any_range_of_a_part_can_be_read_in_pieces(source: Source, shm: Path, part: Part) -> None:
+    address = replace(OWN, part=part)
+    with open_slot(shm, 1, 7) as slot:
+        whole = bytes(slot.part(part).image) + bytes(slot.part(part).text)
+    assert size_of(source.header(address), part) == len(whole)
+    for start, end in [(0, len(whole)), (5, BLOCK + 9), (len(whole) - 1000, len(whole)), (3, 3)]:
+        data = memoryview(bytearray(end - start))
+        with source.read(address, start, end - start) as fill:
+            for at in range(0, len(data), 100_000):
+                fill(data[at : at + 100_000])
+        assert data == whole[start:end]
+
+
+def test_a_source_says_what_it_lacks(source: Source) -> None:
+    for other in (replace(OWN, step=8), replace(OWN, rank=0), replace(OWN, world_size=3)):
+        with pytest.raises(StateError, match="lacks the own part"):
+            source.header(other)
+    for start, size in [(-1, 2), (0, 1 << 40), (5, -1)]:
+        with pytest.raises(StateError, match="has no bytes"), source.read(OWN, start, size):
+            pass
+
+
+def test_a_truncated_file_is_damaged_and_not_unreachable(source: Source, shm: Path) -> None:
+    os.truncate(slot_path(shm, 1, 0), 2 * BLOCK)
+    with pytest.raises(StateError, match="was truncated"), source.read(OWN, 0, 2 * BLOCK) as fill:
+        fill(memoryview(bytearray(2 * BLOCK)))
+
+
+def test_both_ends_must_know_the_token(shm: Path) -> None:
+    with listening(shm) as port:
+        with pytest.raises(ConnectionError, match="does not belong to this job"):
+            PeerSource(replace(port.address, token="0" * 32)).header(OWN)
+        with contextlib.closing(Channel(socket.create_connection((port.address.host, port.address.port)))) as stranger:
+            stranger.send_bytes(AGENT_GREETING + bytes(NONCE))
+            stranger.send_bytes(stranger.receive_bytes(NONCE + PROOF)[NONCE:])  # the listener's own proof
+            with contextlib.suppress(ConnectionError):
+                stranger.send(Read(OWN, 0, 10))
+            with pytest.raises(ConnectionError):
+                stranger.receive_bytes(1)
+
+
+def test_silent_strangers_lock_no_agent_out(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ports, "MAX_STRANGERS", 4)
+    with listening(shm) as port, contextlib.ExitStack() as strangers:
+        for _ in range(10):
+            strangers.enter_context(socket.create_connection((port.address.host, port.address.port)))
+        assert PeerSource(port.address).header(OWN).step == 7
